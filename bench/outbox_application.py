@@ -2,40 +2,57 @@
 
     python bench/outbox_application.py ROLE DATABASE KAFKA SHOP_PORT ACCOUNT_PORT
 
-It needs only the client library, so the roles `relay` and `url` also run with that of release 0.10.0.
+It needs only the client library, so the roles `relay` and `function` also run with that of release 0.11.0.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 from urllib.request import urlopen
-
-from psycopg_pool import ConnectionPool
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, outbox
 
 ROLE, DATABASE, KAFKA, SHOP_PORT, ACCOUNT_PORT = sys.argv[1:]
 REVERSE = f"http://127.0.0.1:{SHOP_PORT}/cancel"
-pool = ConnectionPool(DATABASE, min_size=4, max_size=12, open=True)
+GROUP = {"bootstrap.servers": KAFKA, "group.id": f"account-{os.getpid()}"}
+"""A new group for each run, which need not wait for the killed member of the last one."""
+IS_MYSQL = DATABASE.startswith("mysql")
 
 
-def pay(cursor: Any, order: dict[str, float]) -> None:
+def open_pool() -> Any:
+    if IS_MYSQL:
+        from sqlalchemy import create_engine
+
+        return create_engine(DATABASE, pool_size=12)
+    from psycopg_pool import ConnectionPool
+
+    return ConnectionPool(DATABASE, min_size=4, max_size=12, open=True)
+
+
+pool = open_pool()
+
+
+def pay(handle: Any, order: dict[str, float]) -> None:
     if order["number"] % 20 == 19:
         raise Refused("not enough money")
-    cursor.execute("INSERT INTO payments VALUES (%s, %s)", [order["number"], time.time() - order["at"]])
+    execute = handle.exec_driver_sql if IS_MYSQL else handle.execute
+    execute("INSERT INTO payments VALUES (%s, %s)", (order["number"], time.time() - order["at"]))
 
 
 def relay() -> None:
     asyncio.run(outbox.Relay(pool, kafka=KAFKA).run(asyncio.Event()))
 
 
-def function() -> None:
-    outbox.Consumer(pool, "kafka://orders", pay, name="account", reverse=REVERSE, kafka=KAFKA).serve()
+def function(**options: Any) -> None:
+    options |= {"name": "account", "reverse": REVERSE, "kafka": GROUP}
+    outbox.Consumer(pool, "kafka://orders", pay, **options).serve()
 
 
 async def url() -> None:
@@ -48,7 +65,7 @@ async def url() -> None:
     serving = web.AppRunner(app)
     await serving.setup()
     await web.TCPSite(serving, "127.0.0.1", int(ACCOUNT_PORT)).start()
-    settings: dict[str, Any] = {"reverse": REVERSE, "check_back": f"{base}/paid", "kafka": KAFKA}
+    settings: dict[str, Any] = {"reverse": REVERSE, "check_back": f"{base}/paid", "kafka": GROUP}
     await outbox.Consumer(pool, "kafka://orders", f"{base}/pay", name="account", **settings).run(
         asyncio.Event()
     )
@@ -57,8 +74,7 @@ async def url() -> None:
 def plain_loop() -> None:
     from confluent_kafka import Consumer
 
-    settings = {"group.id": "account", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
-    consumer = Consumer({"bootstrap.servers": KAFKA} | settings)
+    consumer = Consumer(GROUP | {"enable.auto.commit": False, "auto.offset.reset": "earliest"})
     consumer.subscribe(["orders"])
     while True:
         record: Any = consumer.poll(1.0)
@@ -72,4 +88,11 @@ def plain_loop() -> None:
         consumer.commit(message=record)
 
 
-{"relay": relay, "function": function, "url": lambda: asyncio.run(url()), "plain loop": plain_loop}[ROLE]()
+ROLES: dict[str, Callable[[], None]] = {
+    "relay": relay,
+    "function": function,
+    "sharing": partial(function, share_transactions=True),
+    "url": lambda: asyncio.run(url()),
+    "plain loop": plain_loop,
+}
+ROLES[ROLE]()

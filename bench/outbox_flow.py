@@ -1,24 +1,26 @@
 #!/usr/bin/env python3
-"""Measure the outbox's relay and `outbox.Consumer` on a real Kafka broker and PostgreSQL.
+"""Measure the outbox's relay and `outbox.Consumer` on a real Kafka broker, with PostgreSQL and MySQL.
 
     python bench/outbox_flow.py                             all cases but `memory`
     python bench/outbox_flow.py --dbos ../dbos/bin/python   also DBOS, which needs confluent-kafka there
     python bench/outbox_flow.py --cases memory --rounds 1   takes some minutes
 
 A shop sends orders through a topic with eight partitions, and an account pays them. It refuses one in 20, and
-then the shop's compensation is called. Each process has the default settings, and a pool of psycopg.
+then the shop's compensation is called. Each process has the default settings, and a pool of connections.
 
-case       what is measured                                        against
+case       what is measured                                        as a ratio to
 ---------  ------------------------------------------------------  -------------------------------------------
-consumer   orders paid or cancelled per second, out of the topic   a URL in place of the function; the guide's
-                                                                   plain loop; DBOS, in order and unordered
-relay      orders sent per second, out of the shop's table         release 0.10.0
-latency    the median time from the shop's commit to the payment,  release 0.10.0, with a URL
+consumer   orders paid or cancelled per second, out of the topic:  the guide's plain loop
+           by a function, by default and with sharing; by release
+           0.11.0; by a URL; by DBOS, in order and unordered
+mysql      the same for a function on MySQL, through SQLAlchemy    the guide's plain loop
+relay      orders sent per second, out of the shop's table         release 0.11.0
+latency    the median time from the shop's commit to the payment,  release 0.11.0
            at ten orders a second
 memory     the peak of each process, with a backlog of 200,000
 
-The first two have 64 keys, and then only one. A rate counts from the first order that is done, until all are
-or ten seconds have passed. It needs Java, `tests/install-servers sql kafka`, and the project's git history.
+The first three have 64 keys, and then only one. A rate counts from the first order that is done, until all
+are or ten seconds have passed. It needs Java, `tests/install-servers sql mysql kafka`, and the git history.
 """
 
 from __future__ import annotations
@@ -55,11 +57,12 @@ from bench.transaction_systems import DurablePostgres
 from quorumlog import create_table, outbox
 from tests.support.ports import free_ports
 from tests.support.releases import since
+from tests.support.servers import Mysql
 from tests.support.servers.kafka import Kafka
 
-SCHEMA: Final = "quorumlog-bench-outbox-flow/2"
-CASES: Final = ("consumer", "relay", "latency", "memory")
-RELEASE: Final = since("0.10.0")[0]
+SCHEMA: Final = "quorumlog-bench-outbox-flow/3"
+CASES: Final = ("consumer", "mysql", "relay", "latency", "memory")
+RELEASE: Final = since("0.11.0")[0]
 KEYS: Final = 64
 RATE_S_MAX: Final = 10.0
 LATENCY_ORDERS: Final = 100
@@ -69,19 +72,30 @@ WAIT_S_MAX: Final = 1_200.0
 _HERE: Final = Path(__file__).parent
 
 
-class Servers:
-    """Kafka, PostgreSQL, and the shop's compensation. `reset` gives a run new databases and a new topic."""
+class DurableMysql(Mysql):
+    """MySQL with its own defaults, which sync each commit."""
 
-    def __init__(self, stack: ExitStack, directory: Path, dbos: Path | None) -> None:
+    def _command(self) -> list[str]:
+        return [*super()._command(), "--innodb-flush-log-at-trx-commit=1", "--sync-binlog=1"]
+
+
+class Servers:
+    """Kafka, the databases, and the shop's compensation. `reset` gives a run new tables and a new topic."""
+
+    def __init__(self, stack: ExitStack, directory: Path, arguments: argparse.Namespace) -> None:
         self._kafka, self._postgres = stack.enter_context(Kafka()), DurablePostgres()
         stack.callback(self._postgres.stop)
-        self._release, self._dbos = directory / "release", dbos
+        if "mysql" in arguments.cases:
+            self._mysql = DurableMysql()
+            stack.callback(self._mysql.stop)
+        self._release, self._dbos = directory / "release", arguments.dbos
         RELEASE.unpack_library(self._release)
         self._runs = count()
         self._ports = free_ports(2)
         self._cancelled: set[int] = set()
         self._reset_at = 0.0
         self._connections: dict[str, Any] = {}
+        self._urls: dict[str, str] = {}
 
     async def serve_shop(self) -> web.AppRunner:
         async def cancel(request: web.Request) -> web.Response:
@@ -97,26 +111,34 @@ class Servers:
         await web.TCPSite(serving, "127.0.0.1", self._ports[0]).start()
         return serving
 
-    def reset(self) -> None:
+    def reset(self, *, on_mysql: bool = False) -> None:
         if next(self._runs):
             self._kafka.delete_topic("orders")
         self._kafka.create_topic("orders", partitions=8)
         self._cancelled, self._reset_at = set(), time.time()
         for name in ("shop", "account"):
-            with psycopg.connect(self._postgres.url, autocommit=True) as connection:
-                connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
-                connection.execute(f"CREATE DATABASE {name}".encode())
-            connect = partial(psycopg.connect, self._url(name))
+            connect = self._new_mysql() if on_mysql and name == "account" else self._new_postgres(name)
             create_table(connect)
             outbox.create_table(connect)
             self._connections[name] = connect()
-        self._ask("account", "CREATE TABLE payments AS SELECT 0 AS number, 0.0::float AS delay_s LIMIT 0")
+        self._ask("account", "CREATE TABLE payments (number INTEGER, delay_s DOUBLE PRECISION)")
 
-    def _url(self, database: str) -> str:
-        return self._postgres.url.replace("/postgres?", f"/{database}?")
+    def _new_postgres(self, name: str) -> Callable[[], Any]:
+        with psycopg.connect(self._postgres.url, autocommit=True) as connection:
+            connection.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)".encode())
+            connection.execute(f"CREATE DATABASE {name}".encode())
+        self._urls[name] = self._postgres.url.replace("/postgres?", f"/{name}?")
+        return partial(psycopg.connect, self._urls[name])
+
+    def _new_mysql(self) -> Callable[[], Any]:
+        self._mysql.execute("DROP TABLE IF EXISTS payments, dtm_barrier, quorumlog_outbox")
+        options = f"unix_socket={self._mysql.socket}&ssl_disabled=true"
+        self._urls["account"] = f"mysql+pymysql:///shop?user=root&{options}"
+        return self._mysql.connect
 
     def _ask(self, database: str, query: str) -> list[Any]:
-        cursor = self._connections[database].execute(query)
+        cursor = self._connections[database].cursor()
+        cursor.execute(query)
         rows = [value for (value,) in cursor] if cursor.description else []
         self._connections[database].commit()
         return rows
@@ -149,7 +171,7 @@ class Servers:
         program = [sys.executable, str(_HERE / "outbox_application.py"), role]
         if self._dbos and role.startswith("DBOS "):
             program = [str(self._dbos), "-P", str(_HERE / "dbos_consumer.py"), role.removeprefix("DBOS ")]
-        places = [self._url("shop" if role == "relay" else "account"), self._kafka.address]
+        places = [self._urls["shop" if role == "relay" else "account"], self._kafka.address]
         environment = os.environ | ({"PYTHONPATH": str(self._release)} if is_release else {})
         process = subprocess.Popen([*program, *places, *map(str, self._ports)], env=environment)
         try:
@@ -178,7 +200,8 @@ async def _rate(done: Callable[[], int], messages: int) -> float:
 
 async def _consumer(servers: Servers, system: str, messages: int, keys: int) -> float:
     servers.fill_topic(messages, keys)
-    with servers.running(system):
+    is_release = system == RELEASE.version
+    with servers.running("function" if is_release else system, is_release=is_release):
         return await _rate(servers.ended, messages)
 
 
@@ -191,7 +214,7 @@ async def _relay(servers: Servers, system: str, messages: int, keys: int) -> flo
 async def _latency(servers: Servers, system: str) -> float:
     is_release = system == RELEASE.version
     run = partial(servers.running, is_release=is_release)
-    with run("relay"), run("url" if is_release else "function"):
+    with run("relay"), run("function" if is_release else system):
         servers.order(range(1), KEYS)
         await _until(servers.ended)
         for number in range(1, LATENCY_ORDERS):
@@ -213,14 +236,16 @@ async def _memory(servers: Servers) -> dict[str, float]:
 
 
 async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str, dict[str, list[float]]]:
-    """Return each round's figure, by row and by system. The first system of a row is ours."""
+    """Return each round's figure, by row and by system. The first system of a row is its baseline."""
     dbos = ["DBOS partition", "DBOS none"] if arguments.dbos else []
     rows: dict[str, tuple[list[str], Callable[..., Any]]] = {}
     for keys in (KEYS, 1):
-        load, suffix = {"messages": arguments.messages, "keys": keys}, f"{keys} key{'s' * (keys > 1)}, per s"
-        rows[f"consumer, {suffix}"] = ["function", "url", "plain loop", *dbos], partial(_consumer, **load)
-        rows[f"relay, {suffix}"] = ["relay", RELEASE.version], partial(_relay, **load)
-    rows["latency, ms"] = ["function", RELEASE.version], _latency
+        load, suffix = {"messages": arguments.messages, "keys": keys}, f"keys: {keys}, per s"
+        consumers = ["plain loop", "function", "sharing", RELEASE.version, "url", *dbos]
+        rows[f"consumer, {suffix}"] = consumers, partial(_consumer, **load)
+        rows[f"mysql, {suffix}"] = ["plain loop", "function"], partial(_consumer, **load)
+        rows[f"relay, {suffix}"] = [RELEASE.version, "relay"], partial(_relay, **load)
+    rows["latency, ms"] = [RELEASE.version, "function", "sharing"], _latency
     figures: dict[str, dict[str, list[float]]] = {}
     serving = await servers.serve_shop()
     for row, (systems, measure) in sorted(rows.items()):
@@ -228,7 +253,7 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
             figures[row] = {system: [] for system in systems}
             for order in runner.alternating(systems, arguments.rounds):
                 for system in order:
-                    servers.reset()
+                    servers.reset(on_mysql=row.startswith("mysql"))
                     figures[row][system].append(await measure(servers, system))
                     progress(f"{row}: {system}: {figures[row][system][-1]:.0f}")
     if "memory" in arguments.cases:
@@ -239,20 +264,20 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
 
 
 def _benchmark(arguments: argparse.Namespace) -> Result:
-    if not (Kafka.program and DurablePostgres.program):
-        raise ValueError("this needs Java, and `tests/install-servers sql kafka`")
+    if not (Kafka.program and DurablePostgres.program and (Mysql.program or "mysql" not in arguments.cases)):
+        raise ValueError("this needs Java, and `tests/install-servers sql mysql kafka`")
     if arguments.dbos and (problem := mismatch(arguments.dbos)):
         raise ValueError(problem)
     with ExitStack() as stack:
         directory = stack.enter_context(runner.temporary_directory(arguments.directory))
-        figures = asyncio.run(_measure(Servers(stack, directory, arguments.dbos), arguments))
-    table = [["case", "system", "median", "ours / this (range of rounds)"]]
+        figures = asyncio.run(_measure(Servers(stack, directory, arguments), arguments))
+    table = [["case", "system", "median", "ratio to the first (range of rounds)"]]
     for row, systems in figures.items():
-        ours = next(iter(systems.values()))
+        baseline = next(iter(systems.values()))
         for system, rounds in systems.items():
-            ratios = list(map(truediv, ours, rounds))
-            ratio = "" if rounds is ours else f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
-            table.append([row, system, f"{median(rounds):.0f}", ratio])
+            ratios = list(map(truediv, rounds, baseline))
+            ratio = f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
+            table.append([row, system, f"{median(rounds):.0f}", "" if rounds is baseline else ratio])
     return Result(columns(table), {"schema": SCHEMA, "settings": runner.settings(arguments), "rows": figures})
 
 

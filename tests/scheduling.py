@@ -13,7 +13,10 @@ BASIC_TESTS: Final = {
     "raft": ("core/", "storage/", "semisync/test_policy.py", "runtime/test_node.py"),
     "kvstore": ("mvcc/", "client/test_client.py"),
     "coordinator": ("models/", "api/test_v1.py"),
-    "library": ("test_barrier.py", "workflows/test_steps.py", "test_with_coordinator.py"),
+    "library": (
+        *("test_barrier.py", "workflows/test_steps.py", "test_with_coordinator.py"),
+        "outbox/test_simulation.py",
+    ),
     "server": ("test_settings.py", "test_start.py"),
     "cli": ("test_arguments.py", "test_commands.py"),
     "process": ("test_faults.py", "test_transactions.py"),

@@ -89,14 +89,15 @@ KEEP_S: Final = 90 * 24 * 3600
 
 FIRST_CALL: Final = "01"
 """Internal: the `barrier_id` of a request's first use of its barrier."""
+REFUSED: Final = "refused"
+UNFINISHED: Final = "unfinished"
+"""Internal: two values of the column `reason`."""
 
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
-_REFUSED: Final = "refused"
 _LOST: Final = "lost"
 _REUSED: Final = "reused"
 """Never stored. It carries IdReused past the commit."""
-_UNFINISHED: Final = "unfinished"
 _CREATE_TABLE: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
     " migration: `python -m quorumlog tables` prints the DDL."
@@ -198,6 +199,9 @@ class Barrier:
         """Internal: the digest of an earlier attempt with other payloads, if its work stands here."""
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
+        self.expects_first_call = False
+        """Internal: whether to insert the row without looking for it first, which saves three round trips. If
+        it exists, that is a conflict, whose retry reads it. Only for a branch that has no other operation."""
         self.has_worked = False
         """Internal: whether the last attempt ran the work with success, so that its commit applies it."""
         self.action_result = "null"
@@ -269,7 +273,7 @@ class Barrier:
         row = await transact(database, lambda database: self._apply(database, work, returns))
         if row.reason == _REUSED:
             raise IdReused(row.answer)
-        if row.reason == _REFUSED:
+        if row.reason == REFUSED:
             raise Refused(json.loads(row.answer))
         if row.reason == _LOST:
             raise Refused(f"{LOST_BRANCH}: this database has lost the try")
@@ -343,7 +347,7 @@ class Barrier:
 
     async def begin(self, database: Database) -> None:
         """Internal: insert the row of this operation, marked as unfinished."""
-        await self._insert(database, self._op, _Row(_UNFINISHED))
+        await self._insert(database, self._op, _Row(UNFINISHED))
 
     async def end(self, database: Database, row: _Row | None = None) -> None:
         """Internal: record the outcome of this operation, which is success unless `row` says otherwise."""
@@ -420,6 +424,10 @@ class Barrier:
 
     async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
         self.has_worked = False
+        if self.expects_first_call:
+            self.expects_first_call = False
+            await database.limit_lock_waits()
+            return await self._run_and_record(database, work, returns)
         try:
             rows = await self._rows(database)
         except IdReused as error:
@@ -452,8 +460,11 @@ class Barrier:
                 await self._insert(database, action, _Row(self._op))
             await self._insert(database, self._op, _Row(self._op))
             return _Row(self._op)
-        await self.begin(database)
         self.action_result = rows[action].answer if action else "null"
+        return await self._run_and_record(database, work, returns)
+
+    async def _run_and_record(self, database: Database, work: Work, returns: Any) -> _Row:
+        await self.begin(database)
         row = await self._run(database, work, returns)
         await self.end(database, row)
         self.has_worked = row.reason == self._op
@@ -511,7 +522,7 @@ class Barrier:
             await database.roll_back_to_savepoint()
             # Any refusal must be storable. In JSON, a character takes up to twelve bytes.
             reason = str(refusal)[: ANSWER_BYTES_MAX // 12].encode(errors="replace").decode()
-            return _Row(_REFUSED, _encode(reason))
+            return _Row(REFUSED, _encode(reason))
         try:
             await database.release_savepoint()
         except Exception as error:
@@ -544,7 +555,7 @@ class Barrier:
             if may_be_missing(database, error):
                 error.add_note(_CREATE_TABLE)
             raise
-        done = {op for op, reason, _, _ in found if reason in (op, _UNFINISHED)}
+        done = {op for op, reason, _, _ in found if reason in (op, UNFINISHED)}
         stands, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
         for op, _, _, kind in found:
             match = self._identity.compare(_identity_in(kind))
@@ -559,7 +570,7 @@ class Barrier:
                 self.earlier_digest = kind.partition(" ")[2]
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
         for op, row in rows.items():
-            if row.reason == _UNFINISHED:
+            if row.reason == UNFINISHED:
                 raise RuntimeError(
                     f"{gid}, branch {branch_id}: the work of {op} has committed by itself, and then failed."
                     " An operator must check which of its changes were applied"
@@ -575,15 +586,6 @@ class Barrier:
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
             *(*self._key(op), kind + self._hashes, *row, created_unix_s),
         )
-
-
-def first_call_row(
-    gid: str, trans_type: str, branch_id: str, op: str, reason: str, answer: str | None = None
-) -> dict[str, str | int]:
-    """Internal: return the columns that record an outcome, for callers that insert many rows at once."""
-    key = {"gid": gid, "branch_id": branch_id, "op": op, "barrier_id": FIRST_CALL}
-    outcome = {"trans_type": trans_type, "reason": reason, "answer": json.dumps(answer)}
-    return {**key, **outcome, "created_unix_s": int(time.time())}
 
 
 def _identity_in(trans_type: str) -> Identity:

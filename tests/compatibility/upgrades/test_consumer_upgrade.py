@@ -1,4 +1,7 @@
-"""A `Consumer` takes over the table of one of release 0.10.0, and shares it with that release's processes."""
+"""A `Consumer` takes over the table of an earlier release, and shares it with that release's processes.
+
+Release 0.10.0 has only consumers with a URL. Release 0.11.0 calls a function, always in batches.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,10 @@ import asyncio
 import json
 import os
 import sys
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +21,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from quorumlog import aiohttp_participant
+from quorumlog import Refused, aiohttp_participant
 from quorumlog.outbox.fairness import FairQueue
 from tests.library.outbox.account import Account
 from tests.library.outbox.kafka_broker import mock
@@ -35,9 +39,37 @@ in_each_form = pytest.mark.parametrize("form", ["function", "participant"])
 SOURCE = "kafka://orders"
 
 
+SERVICE = """
+import os, sqlite3, time
+from quorumlog import Refused
+
+class Crashing(sqlite3.Connection):
+    is_doomed = False
+
+    def commit(self):
+        super().commit()
+        if self.is_doomed:
+            os._exit(1)
+
+def connect():
+    return sqlite3.connect("account.db", 60, factory=Crashing)
+
+def pay(cursor, order):
+    number, what = order
+    cursor.execute("INSERT INTO paid VALUES (?, ?)", [time.time_ns(), number])
+    cursor.execute("CREATE TABLE IF NOT EXISTS paid_by_the_release (number)")
+    cursor.execute("INSERT INTO paid_by_the_release VALUES (?)", [number])
+    cursor.connection.is_doomed |= what == "crash"
+    if what == "refuse":
+        raise Refused("no money")
+    if what == "fail once":
+        raise OSError("outage")
+"""
+
+
 @pytest.fixture(scope="module")
-def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    since("0.10.0")[0].unpack(directory := tmp_path_factory.mktemp("old"))
+def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    since(getattr(request, "param", "0.10.0"))[0].unpack(directory := tmp_path_factory.mktemp("old"))
     return directory
 
 
@@ -50,19 +82,18 @@ async def account(tmp_path: Path) -> AsyncIterator[Account]:
 @pytest.fixture
 def old(source: Path, mock: MockKafka, tmp_path: Path) -> Callable[..., Any]:
     """Runs `quorumlog outbox COMMAND` of the release on the account's database, and kills it at the end."""
-    (tmp_path / "service.py").write_text(
-        "import sqlite3\nconnect = lambda: sqlite3.connect('account.db', 60)\n"
-    )
+    (tmp_path / "service.py").write_text(SERVICE)
 
     @asynccontextmanager
-    async def running(command: str, *arguments: str) -> AsyncIterator[None]:
+    async def running(command: str, *arguments: str) -> AsyncIterator[Any]:
         program = [*python_arguments(source, "quorumlog"), "outbox", command, "service:connect", *arguments]
         variables = os.environ | {"QUORUMLOG_KAFKA": json.dumps(mock.settings)}
         process = await asyncio.create_subprocess_exec(sys.executable, *program, cwd=tmp_path, env=variables)
         try:
-            yield
+            yield process
         finally:
-            process.kill()
+            with suppress(ProcessLookupError):
+                process.kill()
             await process.wait()
 
     return running
@@ -176,3 +207,50 @@ async def test_an_old_relay_cancels_no_good_order(
         async with new_consumer(account, mock, form, failures_max=1):
             await until(account.is_done)
     assert (account.paid(), list(account.reversals)) == ([1, 3], [2])
+
+
+def paying(cursor: Any, order: list[Any]) -> None:
+    cursor.execute("INSERT INTO paid VALUES (?, ?)", [time.time_ns(), order[0]])
+    if order[1] == "refuse":
+        raise Refused("no money")
+
+
+@pytest.mark.parametrize("source", ["0.11.0"], indirect=True)
+@pytest.mark.parametrize("shares", [False, True], ids=["alone", "sharing"])
+@pytest.mark.parametrize("is_beside_it", [False, True], ids=["after it", "beside it"])
+async def test_the_table_of_a_function_that_crashed_after_a_batch_is_finished(
+    account: Account, mock: MockKafka, old: Any, tmp_path: Path, shares: bool, is_beside_it: bool
+) -> None:
+    async def send_more(special: dict[int, str]) -> None:
+        sent.extend(numbers := range(len(sent), len(sent) + 160))
+        orders = [[number, special.get(number, "pay" if number % 7 else "refuse")] for number in numbers]
+        await send(mock, tmp_path, {f"k{key}": orders[key::16] for key in range(16)})
+
+    def paid_by_the_release() -> int:
+        return len(account.select("SELECT * FROM paid_by_the_release"))
+
+    def is_done() -> bool:
+        return len(account.states()) == len(sent) and account.is_done()
+
+    sent: list[int] = []
+    arguments = ["consume", SOURCE, "service:pay", "--name", "account", "--reverse", f"{account.url}/cancel"]
+    await send_more({3: "fail once", 85: "crash"})
+    async with old(*arguments) as process:
+        assert await process.wait() == 1
+    assert len(account.paid()) > account.states().count("sent"), (
+        "work is committed whose result is not recorded"
+    )
+    account.execute("UPDATE quorumlog_outbox SET due_unix_ms = 0 WHERE is_open = 1")  # the leases expire
+
+    (tmp_path / "service.py").write_text(SERVICE.replace('"crash"', "None").replace('"fail once"', "None"))
+    new = account.consumer(SOURCE, function=paying, kafka=mock.settings, share_transactions=shares)
+    async with old(*arguments) if is_beside_it else nullcontext(), new:
+        await until(is_done)
+        earlier = paid_by_the_release()
+        while is_beside_it and paid_by_the_release() == earlier:  # until the release has worked beside it
+            await send_more({})
+            await until(is_done)
+    by_key = partial(sorted, key=lambda number: number % 16)
+    assert by_key(account.paid()) == by_key(number for number in sent if number % 7)
+    assert sorted(account.reversals) == sent[::7]
+    assert len(account.paid()) > paid_by_the_release()

@@ -22,6 +22,7 @@ class Account(Producer):
         create_table(connect)
         self.execute("CREATE TABLE paid (place INTEGER, number INTEGER)")
         self.url = ""
+        self.defaults = {"name": "account", "poll_s": 0.02, "timeout_s": 20.0, "failures_max": 3}
         self.payloads: list[Any] = []
         self.reversals: dict[int, outbox.Reversal] = {}
 
@@ -43,8 +44,7 @@ class Account(Producer):
         urls = {"reverse": f"{self.url}/cancel"} if reverses else {}
         if reverses and not function:
             urls["check_back"] = f"{self.url}/was_paid"
-        defaults = {"name": "account", "poll_s": 0.02, "timeout_s": 20.0, "failures_max": 3}
-        options = {"connect": self.connect} | defaults | urls | options
+        options = {"connect": self.connect} | self.defaults | urls | options
         return outbox.Consumer(source=source, url=function or f"{self.url}/pay", **options)
 
     @asynccontextmanager

@@ -1,10 +1,11 @@
 """The processes of the flow through a broker. Each kills itself at the step that it is told.
 
-    python -m tests.library.outbox.flow shop|relay|participant|function [STEP before|after]
+    python -m tests.library.outbox.flow shop|relay|participant|function|batches [STEP before|after]
 
-`participant` and `function` are the two forms of the account service, which consumes the orders.
+The last three are the forms of the account service, which consumes the orders. `batches` shares transactions.
 A step is a transaction, which is recognized by one of its statements. The process dies before or after its
-commit. The databases are in the current directory, and FLOW has the addresses and the seed as JSON.
+commit. FLOW has the addresses and the seed as JSON. The databases are in the current directory, unless FLOW
+names a server for the account's.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ import signal
 import sqlite3
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from random import Random
 from threading import Thread
@@ -27,13 +30,14 @@ from aiohttp import web
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, outbox
 from quorumlog.outbox import leases, poller, rabbitmq_reader
+from tests.support.servers import KINDS
 
 _RELAY_STEPS = {"claim": r"SET lease = '\w", "finish": "SET state = 'sent'"}
 _CONSUMER_STEPS = {
     **_RELAY_STEPS,
     "store": "INSERT INTO quorumlog_outbox",
     "pay": "UPDATE dtm_barrier SET reason = 'msg'",
-    "refuse": "dtm_barrier .*'refused'",
+    "refuse": "dtm_barrier .*['\"]refused",
     "give-up": "SET state = 'asking'",
     "check-back": "INSERT INTO dtm_barrier .*'rollback'",
     "decide": "SET state = 'reversing'",
@@ -43,10 +47,21 @@ STEPS = {
     "shop": {"order": "INSERT INTO orders", "cancel": "INSERT INTO cancellations"},
     "relay": _RELAY_STEPS,
     "participant": _CONSUMER_STEPS,
-    "function": {**_CONSUMER_STEPS, "batch": "DELETE FROM dtm_barrier"},
+    "function": _CONSUMER_STEPS,
+    "batches": {**_CONSUMER_STEPS, "batch": "DELETE FROM dtm_barrier"},
 }
 FATES = ("pay", "refuse", "fail", "lose the answer")
 KEYS = 6
+
+
+def commit_or_die(statements: list[str], commit: Callable[[], None]) -> None:
+    role, step, when = [*sys.argv[1:], "", ""][:3]
+    is_step = step and any(re.search(STEPS[role][step], each) for each in statements)
+    statements.clear()
+    if not (is_step and when == "before"):
+        commit()
+    if is_step:
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Dying(sqlite3.Connection):
@@ -57,18 +72,30 @@ class Dying(sqlite3.Connection):
         self.set_trace_callback(self.statements.append)
 
     def commit(self) -> None:
-        role, step, when = [*sys.argv[1:], "", ""][:3]
-        is_step = step and any(re.search(STEPS[role][step], each) for each in self.statements)
-        self.statements.clear()
-        if not (is_step and when == "before"):
-            super().commit()
-        if is_step:
-            os.kill(os.getpid(), signal.SIGKILL)
+        commit_or_die(self.statements, super().commit)
 
 
-shop, account = (
-    partial(sqlite3.connect, name, timeout=60, factory=Dying) for name in ("shop.db", "account.db")
-)
+def dying_on_server(kind: str, directory: str) -> Any:
+    """Open a connection of psycopg or PyMySQL. Both can show a statement with its values."""
+    connection, statements = KINDS[kind].connection(directory)(), []
+    base = import_module("psycopg").ClientCursor if kind == "postgres" else connection.cursorclass
+
+    class Tracing(base):
+        def execute(self, query: str, values: Any = None, **options: Any) -> Any:
+            statements.append(self.mogrify(query, values))
+            return super().execute(query, values, **options)
+
+    connection.cursor_factory = connection.cursorclass = Tracing
+    connection.commit = partial(commit_or_die, statements, connection.commit)
+    return connection
+
+
+shop = partial(sqlite3.connect, "shop.db", timeout=60, factory=Dying)
+
+
+def account() -> Any:
+    server = json.loads(os.environ["FLOW"])["server"]
+    return dying_on_server(*server) if server else sqlite3.connect("account.db", timeout=60, factory=Dying)
 
 
 def sell(flow: dict[str, Any]) -> None:
@@ -76,7 +103,8 @@ def sell(flow: dict[str, Any]) -> None:
     while not Path("closed").exists():
         with closing(shop()) as connection, closing(account()) as other:
             [(count,)] = connection.execute("SELECT COUNT(*) FROM orders")
-            [(finished,)] = other.execute("SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")
+            (cursor := other.cursor()).execute("SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")
+            [(finished,)] = cursor.fetchall()
             if count - finished < 12:
                 fate = Random(f"{flow['seed']} {count}").choice(FATES)
                 message_id = outbox.add(connection, flow["source"], [count, fate], key=count % KEYS)
@@ -103,8 +131,8 @@ def run_relay(flow: dict[str, Any]) -> None:
         signal.pause()
 
 
-def pay(cursor: sqlite3.Cursor, order: list[Any]) -> None:
-    cursor.execute("INSERT INTO payments VALUES (?)", order[:1])
+def pay(cursor: Any, order: list[Any]) -> None:
+    cursor.execute(f"INSERT INTO payments (number) VALUES ({order[0]:d})")  # noqa: S608
     if order[1] == "refuse":
         raise Refused("not enough money")
     if order[1] == "fail":
@@ -133,10 +161,14 @@ def run_participant(flow: dict[str, Any]) -> None:
 
 
 def run_function(flow: dict[str, Any]) -> None:
-    consumer(flow, pay).serve()
+    consumer(flow, pay, share_transactions=flow["shares"]).serve()
 
 
 if __name__ == "__main__":
     poller.LEASE_MARGIN_S, leases.BACKOFF_S_MAX, rabbitmq_reader.STANDBY_S = 0.5, 0.2, 0.2
-    roles = {"shop": run_shop, "relay": run_relay, "participant": run_participant, "function": run_function}
-    roles[sys.argv[1]](json.loads(os.environ["FLOW"]))
+    roles = {
+        "shop": run_shop,
+        "relay": run_relay,
+        "participant": run_participant,
+    }
+    roles.get(sys.argv[1], run_function)(json.loads(os.environ["FLOW"]))

@@ -69,11 +69,18 @@ def sizes(monkeypatch):
     """The number of messages that each batch was given. A busy machine does not make batches smaller."""
     found, run = [], Batch.run
     monkeypatch.setattr(
-        Batch, "run", lambda self, db: found.append(sum(map(len, self.parts))) or run(self, db)
+        Batch, "run", lambda self, use: found.append(sum(map(len, self._parts))) or run(self, use)
     )
-    for module, name in [(batches, "BATCH_S_MAX"), (handlers, "BATCH_S_MAX"), (handlers, "SLOT_S")]:
+    for module, name in [(batches, "BATCH_S_MAX"), (handlers, "CLAIMED_S"), (handlers, "WAIT_S_MAX")]:
         monkeypatch.setattr(module, name, 600.0)
     return found
+
+
+@pytest.fixture(params=[False, True], ids=["alone", "sharing"])
+def shares(request, account, sizes):
+    """Runs a test in both modes: it sets the default of the account's consumers."""
+    account.defaults["share_transactions"] = request.param
+    return request.param
 
 
 def orders(count, keys=1, **special):

@@ -236,6 +236,8 @@ async def test_a_stop_does_not_wait_for_a_broker_that_hangs(
         ("kafka://a", "http://a", {"reverse": "http://b"}, "need each other"),
         ("kafka://a", lambda cursor, order: None, {"check_back": "http://b"}, "needs no check_back"),
         ("kafka://a", lambda cursor, order: None, {"reverse": "kafka://b"}, "must be a URL like http"),
+        ("kafka://a", lambda cursor, order: None, {"concurrency": 0}, "from 1 to 512"),
+        ("kafka://a", "http://a", {"share_transactions": True}, "apply to a function"),
         ("kafka://a", "http://a", {"name": "a@b"}, "the name of a consumer"),
         ("kafka://a", "http://a", {}, "set QUORUMLOG_KAFKA"),
         ("kafka://a", "http://a", {"kafka": {"bootstrap.server": "a"}}, "No such configuration property"),

@@ -1,9 +1,12 @@
-"""A consumer's function, and the batches in which it runs. databases/test_handlers.py has other databases."""
+"""A consumer's function, alone and in shared transactions. databases/test_handlers.py has other databases."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import sqlite3
+import threading
+from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -12,29 +15,51 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorumlog import outbox, outcomes
-from quorumlog.outbox import batches
+from quorumlog import Refused, outbox, outcomes
+from quorumlog.outbox import batches, handlers
 from quorumlog.outbox.inbox import Record
-from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record, sizes
+from tests.library.outbox.scripted_broker import (
+    Reader,
+    account,
+    consume,
+    consuming,
+    orders,
+    record,
+    shares,
+    sizes,
+)
 from tests.support.outbox_producer import until
 
-__all__ = ["account", "sizes"]
+__all__ = ["account", "shares", "sizes"]
 
-pytestmark = pytest.mark.usefixtures("sizes")
-
-
-@pytest.mark.parametrize("keys", [1, 7, 150])
-async def test_messages_share_commits_and_keep_the_order_of_their_keys(account, sizes, keys):
-    await consume(account, *orders(150, keys, m70="refuse", m90="fail"), function=account.pay)
-    assert sorted(account.paid(), key=lambda n: n % keys) == sorted(
-        {*range(150)} - {70, 90}, key=lambda n: n % keys
-    )
-    assert {number: each.cause for number, each in account.reversals.items()} == {70: "refused", 90: "failed"}
-    assert len(account.payloads) == 150 + 2, "only the failure is repeated"
-    assert len(sizes) < 40 and max(sizes) <= batches.MESSAGES_MAX
-    assert [outcomes(account.connect, f"m{n}@account")[0].state for n in (69, 70)] == ["done", "refused"]
+in_both_modes = pytest.mark.usefixtures("shares")
 
 
+@pytest.mark.parametrize("keys", [1, 7, 80])
+async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, keys):
+    await consume(account, *orders(80, keys, m40="refuse", m50="fail"), function=account.pay)
+    by_key = partial(sorted, key=lambda number: number % keys)
+    assert by_key(account.paid()) == by_key({*range(80)} - {40, 50})
+    assert {number: each.cause for number, each in account.reversals.items()} == {40: "refused", 50: "failed"}
+    assert sum(what != "fail" for _, what in account.payloads) == 79, "only the failure is repeated"
+    assert 1 < max(sizes) <= batches.MESSAGES_MAX if shares else not sizes
+    assert [outcomes(account.connect, f"m{n}@account")[0].state for n in (39, 40)] == ["done", "refused"]
+
+
+async def test_by_default_a_message_sees_the_commits_and_none_of_the_state_of_earlier_ones(account):
+    def pay(cursor, order):
+        seen.append((len(account.paid()), tenant.get()))
+        connections.append(cursor.connection)
+        tenant.set(order[0])
+        account.pay(cursor, order)
+
+    seen, connections, tenant = [], [], ContextVar("tenant", default=None)
+    await consume(account, *orders(20), function=pay)
+    assert seen == [(number, None) for number in range(20)]
+    assert len(set(connections)) == 20
+
+
+@in_both_modes
 async def test_a_message_that_fails_once_is_not_overtaken(account):
     errors = [OSError("outage")]
 
@@ -47,6 +72,7 @@ async def test_a_message_that_fails_once_is_not_overtaken(account):
     assert account.paid() == list(range(40))
 
 
+@in_both_modes
 async def test_without_reverse_a_refusal_is_retried_and_blocks_only_its_key(account):
     async with consuming(account, Reader(*orders(40, 2, m21="refuse")), function=account.pay, reverses=False):
         await until(lambda: len(account.paid()) == 30 and account.payloads.count([21, "refuse"]) > 3)
@@ -54,7 +80,7 @@ async def test_without_reverse_a_refusal_is_retried_and_blocks_only_its_key(acco
     assert (stuck.id, stuck.reason, stuck.behind) == ("m21@account", "refused: 余额不足", 9)
 
 
-async def test_a_batch_ends_when_its_time_is_up(account, monkeypatch):
+async def test_a_batch_ends_when_its_time_is_up(account, sizes, monkeypatch):
     monkeypatch.setattr(batches, "BATCH_S_MAX", 0.0)
     visible = []
 
@@ -62,10 +88,11 @@ async def test_a_batch_ends_when_its_time_is_up(account, monkeypatch):
         visible.append(len(account.paid()))
         account.pay(cursor, order)
 
-    await consume(account, *orders(30, 3), function=pay)
-    assert visible == list(range(30))
+    await consume(account, *orders(30, 3), function=pay, share_transactions=True)
+    assert visible == list(range(30)) and sizes
 
 
+@in_both_modes
 async def test_a_commit_that_fails_counts_only_against_its_cause(account):
     def connect(opened=account.connect):
         connection = opened()
@@ -85,18 +112,46 @@ async def test_a_commit_that_fails_counts_only_against_its_cause(account):
     assert (sorted(account.paid()), list(account.reversals)) == (sorted({*range(40)} - {30}), [30])
 
 
-async def test_an_error_of_the_database_in_a_batch_is_not_counted(account):
+@pytest.mark.parametrize("wrapper", [RuntimeError, Refused])
+async def test_an_error_of_the_database_in_a_batch_is_not_counted(account, sizes, wrapper):
     errors = [sqlite3.OperationalError("another message has the lock")]
 
     def pay(cursor, order):
         account.pay(cursor, order)
         if order[0] == 30 and errors:
-            raise errors.pop()
+            raise wrapper("cannot book the payment") from errors.pop()
 
-    await consume(account, *orders(40), function=pay, failures_max=1)
+    await consume(account, *orders(40), function=pay, failures_max=1, share_transactions=True)
     assert (account.paid(), len(account.payloads)) == (list(range(40)), 41)
 
 
+@in_both_modes
+async def test_a_database_that_cannot_be_reached_counts_against_no_message(account):
+    def connect():
+        if threading.current_thread().name == "outbox handler" and errors:
+            raise errors.pop()
+        return account.connect()
+
+    errors = [OSError("connection refused") for _ in range(10)]
+    await consume(account, *orders(10, 2), function=account.pay, connect=connect, failures_max=1)
+    assert (sorted(account.paid()), errors) == (list(range(10)), [])
+
+
+async def test_a_message_that_is_being_given_up_joins_no_batch(account, sizes):
+    await consume(account, *orders(9, 9), function=account.pay)
+    for table in ("paid", "dtm_barrier"):
+        account.execute(f"DELETE FROM {table}")  # noqa: S608
+    account.execute(
+        "UPDATE quorumlog_outbox SET is_open = 1, due_unix_ms = 0,"
+        " state = CASE WHEN id = 'm4@account' THEN 'asking' ELSE 'waiting' END"
+    )
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(handlers.Handler, "cost", lambda _: 1)  # one poll claims all
+        await consume(account, function=account.pay, share_transactions=True)
+    assert (list(account.reversals), 4 in account.paid(), max(sizes)) == ([4], False, 4)
+
+
+@in_both_modes
 @pytest.mark.parametrize("number", [0, 30])
 @pytest.mark.parametrize("then", ["commit", "commit and fail", "rollback"])
 async def test_a_function_that_ends_its_transaction_harms_no_other_message(account, number, then, caplog):
@@ -143,21 +198,41 @@ async def test_it_gets_a_typed_payload_and_may_ask_for_the_rest(account):
     assert account.reversals[4].reason.startswith("the payload is ")
 
 
+async def test_a_payload_that_does_not_fit_is_logged_once_with_its_field_and_without_its_value(
+    account, caplog
+):
+    @dataclass
+    class Order:
+        yuan: int
+
+    def pay(cursor, order):
+        pytest.fail("it must not be called")
+
+    pay.__annotations__ = {"order": Order}
+    records = [record(number, body=b'{"yuan": "secret"}') for number in range(3)]
+    async with consuming(account, Reader(*records), function=pay):
+        await until(lambda: account.states()[:1] == ["reversing"])
+    [warning] = [each for each in caplog.records if "does not fit" in each.getMessage()]
+    assert warning.levelno == logging.WARNING and "m0@account" in warning.getMessage()
+    assert "not a valid Order: yuan: " in warning.getMessage() and "secret" not in caplog.text
+
+
 async def test_headers_that_no_column_holds_make_a_message_unreadable(account):
     await consume(account, record(1, headers={"large": "x" * 70_000}), left=1, function=account.pay)
     assert "its headers need over" in account.status().stuck[0].reason
 
 
-async def test_an_asynchronous_function(account, tmp_path, sizes):
+async def test_an_asynchronous_function(account, tmp_path, shares, sizes):
     async def pay(connection, order):
         await connection.execute(text("INSERT INTO paid VALUES (:n, :n)"), {"n": order[0]})
 
     engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/account.db")
     await consume(account, *orders(40), function=pay, connect=engine)
     await engine.dispose()
-    assert account.paid() == list(range(40)) and max(sizes) > 1
+    assert account.paid() == list(range(40)) and bool(sizes) == shares
 
 
+@in_both_modes
 async def test_a_function_that_raises_a_cancellation_fails_only_its_own_message(account, tmp_path):
     async def pay(connection, order):
         await connection.execute(text("INSERT INTO paid VALUES (:n, :n)"), {"n": order[0]})

@@ -180,6 +180,21 @@ async def test_a_broker_that_gives_no_producer_id(mock: MockKafka) -> None:
     assert (await transport.deliver(RECORD)).verdict == "SUCCESS"
 
 
+@pytest.mark.parametrize(
+    "risky",
+    [
+        {"auto.offset.reset": "latest"},
+        {"topic.auto.offset.reset": "latest"},
+        {"default.topic.config": {"auto.offset.reset": "latest"}},
+    ],
+)
+async def test_no_setting_makes_a_new_group_skip_records(mock: MockKafka, risky: dict[str, Any]) -> None:
+    mock.produce("orders", b"key", b"1", b"header")
+    reader = KafkaReader(mock.settings | risky, "kafka://orders", "account")
+    async with reader.subscribe(), asyncio.timeout(30):
+        assert [record.body for record in await reader.read()] == [b"1"]
+
+
 @pytest.mark.parametrize("name", ["acks", "request.required.acks"])
 def test_no_setting_weakens_the_acknowledgement(name: str) -> None:
     settings = Kafka({"acks": 1, "enable.idempotence": False, name: 0}, timeout_s=10)._settings

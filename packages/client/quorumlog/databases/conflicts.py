@@ -58,7 +58,7 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
                     await database.commit()
             except BaseException as error:
                 await database.rollback()
-                if attempts == ATTEMPTS_MAX or not _is_conflict(database, error):
+                if attempts == ATTEMPTS_MAX or not is_conflict(database, error):
                     raise
             else:
                 if failure is not None:
@@ -69,7 +69,8 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
         await io.sleep(backoff_s(attempts - 1, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX, jitter=1))
 
 
-def _is_conflict(database: Database, error: BaseException) -> bool:
+def is_conflict(database: Database, error: BaseException) -> bool:
+    """Return whether another transaction has caused the error, so that an immediate retry may succeed."""
     return isinstance(error, RowExists) or not _CONFLICTS.isdisjoint(database.error_codes(error))
 
 

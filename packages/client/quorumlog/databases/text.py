@@ -23,13 +23,14 @@ _ENCODING_ERRORS: Final = frozenset(
         "22P05",  # PostgreSQL: a character has no equivalent in the encoding
     }
 )
+_BINARY: Final = (bytes, bytearray)
 _TRUNCATED: Final = 1265
 _MYSQL_TEXT_BYTES: Final = 65_535
 
 
 def decoded(value: Any) -> Any:
     """Return a column's value, with text as `str`. Some drivers return bytes, as psycopg for SQL_ASCII."""
-    if not isinstance(value, bytes | bytearray):
+    if not isinstance(value, _BINARY):
         return value
     try:
         return value.decode()

@@ -1,18 +1,15 @@
-"""Runs a consumer's function for a batch of messages in one transaction, behind their barriers.
+"""Calls a consumer's function for a batch of messages in one transaction, if the service has asked for that.
 
-A message gets the same row in the barrier's table as if a participant had received it over HTTP. So it takes
-effect once, whichever process attempts it, and in whichever form. The function runs in a savepoint, and the
-rows of a batch are inserted together at its end. Whatever is unusual is left to a transaction of its own,
-with an ordinary `Barrier`:
+The function runs in a savepoint. A batch decides only the plain cases. Whatever its other messages may have
+caused is left to a transaction of its own (`attempts.py`), and so counts against no message:
 
     in a batch                                       what follows
     -----------------------------------------------  ---------------------------------------------------------
     the function returns, or refuses                 the outcome commits with the batch
-    it raises another exception                      its savepoint is rolled back, and the attempt has failed
-    it gets an error of the database, which another  the batch ends before it, and it runs alone
-    message's locks may have caused
+    it raises another exception, or refuses after    its savepoint is rolled back, and it runs alone
+    an error of the database
     the barrier knows the message already            it runs alone, and gets the recorded outcome
-    the transaction fails as a whole                 each of its messages runs alone
+    the transaction fails as a whole, or times out   each message that was begun runs alone
     the function commits by itself                   the earlier messages get their rows. Its own row is left
                                                      unfinished for an operator, as the barrier does
 """
@@ -20,183 +17,120 @@ with an ordinary `Barrier`:
 from __future__ import annotations
 
 import time
-import traceback
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import PurePath
-from typing import Any, Final, NamedTuple, TypeAlias
+from math import ceil
+from typing import Final
 
-from .._protocol.redaction import redact
-from ..barrier import _REFUSED, _UNFINISHED, Barrier, first_call_row
-from ..databases import Database, WrongUse, transact
+from ..barrier_batches import Call, SharedBarrier
+from ..databases import Database, transact
+from ..databases.drivers import has_failed
+from ..databases.outages import causes
 from ..errors import Refused
-from ..tables.definitions import BARRIER
-from ..transactions import new_gid
-from .table import ASKING, REASON_CHARACTERS_MAX, AttemptResult, Message, insert_rows, markers
+from .attempts import SUCCESS, Function, Outcome, Use, result_of
+from .table import AttemptResult, Message
 
 MESSAGES_MAX: Final = 60
 """Each takes a savepoint, and a transaction with more than 64 slows down all sessions of PostgreSQL."""
 BATCH_S_MAX: Final = 0.05
-"""After this time a batch begins no further message. On PostgreSQL, it also waits no longer for a lock."""
-
-SUCCESS: Final = AttemptResult("SUCCESS")
-
-
-Part: TypeAlias = Sequence[Message]
-"""Consecutive messages of one key."""
-
-
-class Outcome(NamedTuple):
-    """What a batch has done with a part."""
-
-    results: Sequence[AttemptResult] = ()
-    """Those of its first messages. Only the last one can be anything but a success."""
-    alone: int = 0
-    """How many of the following messages must run alone."""
+"""After this time a batch begins no further message."""
+LOCK_WAIT_MS: Final = 10
+"""How long a batch waits for a lock of PostgreSQL. It holds those of other messages meanwhile, so it must
+give way long before the server looks for a deadlock, whose victim could be the service's own transaction."""
 
 
 class Batch:
-    """One transaction. `run` may be in another thread than `withdraw`."""
+    """One transaction. `run` may be in another thread than `outcomes`."""
 
-    def __init__(self, function: Callable[[Message, Any], Any], parts: Sequence[Part]) -> None:
-        """`function` gets a message, and the handle of the database."""
-        self.parts = parts
-        self.has_met_commit = False
-        """Whether the function has committed by itself."""
+    def __init__(self, function: Function, parts: Sequence[Sequence[Message]], timeout_s: float) -> None:
+        """Each part has consecutive messages of one key."""
+        self.current = parts[0][0]
+        """The message that was begun last."""
+        self.began_at = time.monotonic()
+        self.why_not_shareable = ""
+        """What it has found out about the function, if that must not share transactions."""
         self._function = function
-        self._unstarted = deque(range(1, len(parts)))
-        self._attempts: list[tuple[int, Message, AttemptResult | None]] = []
-        """The messages that were begun, with the indexes of their parts. None means: run it alone."""
-        self._marker = Barrier(new_gid(), "msg", "batch", "action")
-        """Its row exists only within the transaction, unless the function commits that."""
-        self._has_begun = False
+        self._parts = parts
+        self._timeout_s = timeout_s
+        self._barrier = SharedBarrier()
+        self._results: list[list[AttemptResult | None]] = [[] for _ in parts]
+        """For each part, those of the messages that were begun. None means: run it alone."""
+        self._has_begun = self._is_committed = False
 
-    @property
-    def is_alone(self) -> bool:
-        """Whether it has only one message."""
-        return len(self.parts) == len(self.parts[0]) == 1
-
-    def withdraw(self) -> list[int]:
-        """Take back the parts that have not begun, and return their indexes."""
-        return list(self._take_unstarted())
-
-    def _take_unstarted(self) -> Iterator[int]:
-        with suppress(IndexError):
-            while True:
-                yield self._unstarted.popleft()  # atomic, so only one thread gets each
-
-    async def run(self, database: Database) -> dict[int, Outcome]:
-        """Attempt the messages, and return the outcomes by the index of each part that was begun."""
-        if self.is_alone:
-            return {0: Outcome([await self._run_alone(database, self.parts[0][0])])}
+    async def run(self, use: Use) -> None:
         try:
-            await transact(database, self._share)
+            await use(self._transact)
         except Exception:
-            await transact(database, self._record_if_committed)
-            return self.undone()
-        outcomes: dict[int, Outcome] = {}
-        for index, _, result in self._attempts:
-            results = outcomes.get(index, Outcome()).results
-            outcomes[index] = Outcome(results, alone=1) if result is None else Outcome([*results, result])
-        return outcomes
+            end = partial(self._barrier.end_if_committed, culprit=_call(self.current))
+            with suppress(Exception):  # the messages run alone next, and report it if it lasts
+                if await use(partial(transact, body=end)):
+                    self.why_not_shareable = "the function has committed by itself"
 
-    def undone(self) -> dict[int, Outcome]:
-        """Return the outcomes if the transaction has failed, or does not end. It is no message's failure."""
-        begun = [index for index, _, _ in self._attempts] or [0]
-        return {index: Outcome(alone=begun.count(index)) for index in begun}
+    def outcomes(self, problem: str = "") -> list[Outcome]:
+        """Return the outcome of each part. Why `run` has not come to its end does not matter here."""
+        if not self._is_committed:
+            first, *others = map(len, self._results)
+            return [Outcome(alone=begun) for begun in (max(first, 1), *others)]
+        return [Outcome(list(filter(None, results)), alone=results.count(None)) for results in self._results]
 
-    async def _run_alone(self, database: Database, message: Message) -> AttemptResult:
-        barrier = Barrier(message.id, "msg", *message.branch)
-        try:
-            if message.state == ASKING:
-                return SUCCESS if await barrier.was_committed_on(database) else AttemptResult("FAILURE")
-            await barrier.call_on(database, partial(self._function, message))
-        except Exception as error:
-            return result_of(error)
-        return SUCCESS
+    async def _transact(self, database: Database) -> None:
+        await transact(database, self._share)
+        self._is_committed = True
 
     async def _share(self, database: Database) -> None:
         if self._has_begun:
             raise RuntimeError("a batch is not repeated after a conflict")
         self._has_begun = True
         await database.limit_lock_waits()
-        if database.is_postgres:  # it would find a deadlock between two batches only after a second
-            await database.select(f"SELECT set_config('lock_timeout', '{BATCH_S_MAX}s', true)")
-        ids = [message.id for part in self.parts for message in part]
-        known = await database.select(
-            f"SELECT gid, branch_id FROM dtm_barrier WHERE gid IN ({markers(ids)})",  # noqa: S608 - markers
-            *ids,
-        )
-        await self._marker.begin(database)
+        if database.is_postgres:  # the second setting frees the locks of all if one call hangs
+            idle_ms = ceil(min(self._timeout_s, 24 * 3600) * 1000)
+            await database.select(
+                f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true) AS locks, set_config("
+                f"'idle_in_transaction_session_timeout', '{idle_ms}', true) AS idle"
+            )
+        known = await self._barrier.begin(database, [_call(each) for part in self._parts for each in part])
         await database.set_savepoint()
-        await self._attempt_in_turn(database, set(known))
+        await self._attempt_in_turn(database, known)
         await database.release_savepoint()
-        await self._record(database)
+        await self._barrier.end(database)
 
-    async def _attempt_in_turn(self, database: Database, known: set[tuple[Any, ...]]) -> None:
-        """Attempt each part up to its first failure, until the time is up."""
-        until, unstarted, index = time.monotonic() + BATCH_S_MAX, self._take_unstarted(), 0
-        while index >= 0:
-            for message in self.parts[index]:
-                self._attempts.append((index, message, None))
-                if (message.id, message.branch[0]) in known:
-                    break
-                if (result := await self._attempt(database, message)) is None:
-                    return
-                self._attempts[-1] = index, message, result
+    async def _attempt_in_turn(self, database: Database, known: set[Call]) -> None:
+        """Attempt each part up to the first message that does not succeed, until the time is up."""
+        until = time.monotonic() + min(BATCH_S_MAX, self._timeout_s)
+        for part, results in zip(self._parts, self._results, strict=True):
+            for message in part:
+                self.current = message
+                results.append(None)
+                if _call(message) not in known:
+                    results[-1] = await self._attempt(database, message)
+                    database.expire_objects()
+                if reason := database.why_not_shareable():  # the function has added a listener
+                    self.why_not_shareable = reason
+                    raise RuntimeError(reason)
                 if time.monotonic() > until:
                     return
-                if result is not SUCCESS:
+                if results[-1] != SUCCESS:
                     break
-            index = next(unstarted, -1)
 
     async def _attempt(self, database: Database, message: Message) -> AttemptResult | None:
-        """Run the function in the savepoint, and set the next. Return None after an error of the database."""
+        """Call the function in the savepoint, and set the next one. Return None if it must run alone."""
         try:
-            await database.do(partial(self._function, message))
+            await database.do(partial(self._function.call, message))
         except Exception as error:
+            is_aborted = has_failed(database.driver_connection)
             await database.roll_back_to_savepoint()
             await database.set_savepoint()
-            return None if database.driver_error(error) else result_of(error)
+            if not isinstance(error, Refused) or is_aborted or any(map(database.driver_error, causes(error))):
+                return None
+            result = result_of(error)
+            if message.is_reversible:  # otherwise a refusal is not final
+                self._barrier.note_refusal(_call(message), result.refusal)
+            return result
         await database.renew_savepoint()
-        if expire_all := getattr(database.handle, "expire_all", None):
-            expire_all()  # as a commit would: the next message must not see this one's objects of SQLAlchemy
+        self._barrier.note_success(_call(message))
         return SUCCESS
 
-    async def _record(self, database: Database, unfinished: Message | None = None) -> None:
-        """Replace the marker with the barrier's rows for the outcomes that are final."""
-        rows = [] if unfinished is None else [_row(unfinished, _UNFINISHED)]
-        for _, message, result in self._attempts:
-            if result is SUCCESS:
-                rows.append(_row(message, message.branch[1]))
-            elif result is not None and result.verdict == "FAILURE" and message.is_reversible:
-                rows.append(_row(message, _REFUSED, result.refusal))
-        await insert_rows(database, BARRIER.name, rows)
-        await database.execute(
-            "DELETE FROM dtm_barrier WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?",
-            *self._marker._key("action"),
-        )
 
-    async def _record_if_committed(self, database: Database) -> None:
-        """After a failed transaction, record what the function has committed by itself, if anything."""
-        if await database.select("SELECT op FROM dtm_barrier WHERE gid = ?", self._marker._gid):
-            self.has_met_commit = True
-            await self._record(database, unfinished=self._attempts[-1][1])
-
-
-def _row(message: Message, reason: str, answer: str | None = None) -> dict[str, str | int]:
-    return first_call_row(message.id, "msg", *message.branch, reason, answer)
-
-
-def result_of(error: Exception) -> AttemptResult:
-    """Return the result of an attempt that has raised an exception."""
-    if isinstance(error, Refused):
-        text = redact(str(error))[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
-        return AttemptResult("FAILURE", f"refused: {text}", refusal=text)
-    place = traceback.extract_tb(error.__traceback__, limit=-1)[0]
-    first_line = redact(str(error).partition("\n")[0])  # drivers quote values in the others
-    reason = f"{type(error).__name__}: {first_line} ({PurePath(place.filename).name}:{place.lineno})"
-    # A mistake in the program's use of its database is no reason to give a message up.
-    return AttemptResult("ONGOING" if isinstance(error, WrongUse) else "", reason)
+def _call(message: Message) -> Call:
+    return Call(message.id, *message.branch)

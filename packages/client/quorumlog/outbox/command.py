@@ -21,6 +21,7 @@ from ..databases import Source, load_source
 from ..databases.sources import import_object
 from .admin import drop, retry, status
 from .consumer import Consumer
+from .handlers import CONCURRENCY
 from .queries import MessageInfo, find
 from .relay import Relay
 from .table import FAILURES_MAX
@@ -124,6 +125,10 @@ def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
     )
     text = "deliver records without a value (default: to a URL, but not to a function)"
     add("--tombstones", action=argparse.BooleanOptionalAction, help=text)
+    text = f"calls of a function that may run at once, for different keys (default: {CONCURRENCY})"
+    add("--concurrency", type=int, metavar="N", help=text)
+    text = "let messages share a database transaction, which is faster (default: each has its own)"
+    add("--share-transactions", action="store_true", help=text)
 
 
 def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
@@ -150,7 +155,8 @@ def _relay(args: argparse.Namespace, source: Source) -> None:
 
 
 def _consume(args: argparse.Namespace, source: Source) -> None:
-    names = ("name", "reverse", "check_back", "failures_max", "id_header", "tombstones")
+    names = ["name", "reverse", "check_back", "failures_max", "id_header", "tombstones"]
+    names += ["concurrency", "share_transactions"]
     try:
         handler = args.url if "://" in args.url else import_object(args.url)
     except (ImportError, AttributeError, ValueError) as error:

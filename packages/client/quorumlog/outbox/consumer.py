@@ -23,6 +23,7 @@ from .handlers import Handler
 from .inbox import UNREADABLE_URL, Inbox, Record
 from .kafka_reader import KafkaReader
 from .names import check_consumer, consumer_of
+from .poller import Poller
 from .rabbitmq_reader import RabbitMqReader
 from .relay import Relay
 from .scanner import PAGE_ROWS, Receiver
@@ -77,6 +78,8 @@ class Consumer(Relay):
         failures_max: int = FAILURES_MAX,
         id_header: str = "",
         tombstones: bool | None = None,
+        concurrency: int | None = None,
+        share_transactions: bool = False,
         **relay_settings: Any,
     ) -> None:
         """Configure a consumer. It starts when its block is entered, or with `serve` or `run`.
@@ -86,9 +89,9 @@ class Consumer(Relay):
                 `quorumlog.create_table`.
             source: `kafka://TOPIC` or `rabbitmq://QUEUE`.
             url: What processes a message: the HTTP URL of a participant, or a function. That is called as
-                `function(handle, payload)` in a transaction, which it may share with other messages. If it
-                requires a third argument, that is a `ReceivedMessage`. It raises `Refused` to refuse, and
-                must neither commit nor roll back. Define it with `async def` if the database is asynchronous.
+                `function(handle, payload)` in a transaction. If it requires a third argument, that is a
+                `ReceivedMessage`. It raises `Refused` to refuse, and must neither commit nor roll back.
+                Define it with `async def` if the database is asynchronous.
             name: A permanent name for this use of the messages: up to 63 ASCII letters, digits and `._:/-`.
                 Each name processes a message once. It is also the default of Kafka's `group.id`.
             reverse: The URL of the producer's compensation. It gets the payload after a refusal, or after
@@ -102,6 +105,10 @@ class Consumer(Relay):
                 header `message-id` in Kafka, and to the property `message_id` in RabbitMQ.
             tombstones: Whether a record without a value is delivered, with the payload None, or skipped. By
                 default a participant gets it, and a function does not.
+            concurrency: How many calls of the function may run at once, for different keys. Each needs a
+                connection. Defaults to 8. With SQLite it is always 1.
+            share_transactions: Whether up to 60 messages may share a transaction, which is faster. They then
+                also share its locks, its settings and its `now()`. By default each has its own.
             relay_settings: The arguments of `Relay`, such as `kafka` or `rabbitmq` for the broker.
 
         Raises:
@@ -115,10 +122,12 @@ class Consumer(Relay):
         if isinstance(url, str):
             split_url(url)
             check_options(url, reverse, check_back, failures_max)
+            if concurrency is not None or share_transactions:
+                raise ValueError("concurrency and share_transactions apply to a function, and not to a URL")
             self._receiver = Receiver(check_consumer(name), source)
         else:
             _check_options_of_function(reverse, check_back, failures_max)
-            self._handler, url = Handler(connect, url, self._timeout_s), ""
+            self._handler, url = Handler(connect, url, self._timeout_s, concurrency, share_transactions), ""
             self._receiver = Receiver(check_consumer(name), source, self._handler.cost)
         self._inbox = Inbox(name, source, url, reverse, check_back, failures_max)
         self._takes_tombstones = bool(url) if tombstones is None else tombstones
@@ -157,11 +166,18 @@ class Consumer(Relay):
 
     # --- delivering -----------------------------------------------------------------------------------------
 
-    def _take_new_ids(self) -> Sequence[str]:
-        ids = list(self._new_ids)
+    async def _poll(self, poller: Poller, thread: DaemonThread, *, claims: bool) -> list[Message]:
+        new_ids = list(self._new_ids)
         self._new_ids.clear()
         self._has_stored.clear()
-        return ids
+
+        async def poll(database: Database) -> list[Message]:
+            claimed = await poller.poll(database, claims=claims, new_ids=new_ids)
+            if self._handler:
+                self._handler.adapt_to(database)
+            return claimed
+
+        return await use_database(self._connect, poll, thread)
 
     def _is_received(self, message: Message) -> bool:
         return bool(consumer_of(message.id)) and message.url != UNREADABLE_URL
@@ -171,7 +187,7 @@ class Consumer(Relay):
 
     async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
         if self._handler and self._is_received(message) and message.state != REVERSING:
-            return await self._handler.deliver_in_order(message)
+            return await self._handler.deliver(message)
         return await delivery.deliver(message)
 
     async def _pause(

@@ -9,13 +9,14 @@ buffers of network switches). So one that hangs takes at most half of what it fi
 its siblings. This rule limits both the deliveries in flight and the messages that wait in memory.
 
 A call takes a whole slot. A record for Kafka, or a message for a consumer's function, takes only a share of
-one, which depends on its size.
+one, which depends on its size, and on how long the function takes.
 """
 
 from __future__ import annotations
 
 import re
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
@@ -66,7 +67,9 @@ class _Branch:
 class FairQueue:
     """Candidates, from `put` until `release`. Between `take` and `release`, each holds its cost."""
 
-    def __init__(self) -> None:
+    def __init__(self, least_cost: Callable[[str], int] = lambda url: 1) -> None:
+        """`least_cost` may raise the cost of a candidate when it is taken, by its URL."""
+        self._least_cost = least_cost
         self._root = _Branch()
         self._routes: dict[int, Route] = {}
         self._held: dict[int, int] = {}
@@ -135,7 +138,13 @@ class FairQueue:
         return list(accumulate(self._routes[number], lambda up, name: up.children[name], initial=self._root))
 
     def _take(self, branch: _Branch, route: Route) -> Candidate | None:
-        found = branch.candidates.popleft() if branch.candidates else self._take_from_child(branch, route)
+        if branch.candidates:
+            next_one = branch.candidates.popleft()
+            found: Candidate | None = next_one._replace(
+                cost=max(next_one.cost, self._least_cost(next_one.url))
+            )
+        else:
+            found = self._take_from_child(branch, route)
         if found is not None:
             branch.waiting -= 1
             branch.running += found.cost

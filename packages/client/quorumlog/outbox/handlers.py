@@ -1,38 +1,44 @@
-"""Delivers messages to a consumer's function: it decides which share a batch, and how many batches run.
+"""Schedules the calls of a consumer's function: which key runs when, in which thread, and for how long.
 
-Both follow from how long the function has recently taken. A quick one gets one full batch at a time, which is
-cheapest and cannot deadlock with itself. A slow one gets smaller batches, down to a single message, and more
-of them at once. A batch that is overdue gives back the keys that it has not begun.
+The relay hands over the first messages of each key, as a job. Jobs wait in one queue, and up to `concurrency`
+run at once, each as a `Series` of transactions. If the service lets messages share transactions, the waiting
+jobs are divided into a `Batch` for each free thread instead. An asynchronous database has tasks for threads.
+
+A thread cannot be interrupted. So a call that exceeds the timeout keeps its thread until it returns, and its
+message is not attempted again by this process meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
+import logging
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import copy_context
 from dataclasses import dataclass, field
+from itertools import takewhile
+from math import ceil
 from typing import Any, Final
 
-from ..databases import Database, Source
-from ..io import DaemonThread
-from ..responses import _parse, _payload_type
-from ..tracing import resume_trace
-from ..values import signature_of
-from .batches import BATCH_S_MAX, MESSAGES_MAX, SUCCESS, Batch, Outcome, Part, result_of
-from .connections import use_database
+from .. import io
+from ..databases import Database, Source, use
+from .attempts import SUCCESS, Function, Series
+from .batches import MESSAGES_MAX, Batch
+from .connections import use_like_a_request
 from .fairness import DELIVERIES_MAX, SLOT
-from .inbox import received
-from .table import WAITING, AttemptResult, Message
+from .table import AttemptResult, Message
 
-BATCHES_MAX: Final = DELIVERIES_MAX[-1]
-"""Each has a thread and a connection. A participant gets as many calls at once."""
-S_PER_BATCH: Final = 0.004
-"""One more batch runs at a time for each such amount that the function takes, since it then mostly waits."""
-OVERDUE_S: Final = 0.25
-SLOT_S: Final = 0.25
-"""The work that a slot of the relay stands for. So a process claims only what it can do within seconds."""
+CONCURRENCY: Final = DELIVERIES_MAX[-1]
+"""The default. A participant gets as many calls at once."""
+SHARES: Final = DELIVERIES_MAX[-1] * SLOT
+"""What the relay grants one consumer. Each message that it claims takes at least one share."""
+CLAIMED_S: Final = 1.0
+"""A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
+WAIT_S_MAX: Final = 10.0
+"""A claimed message is given back if it has not begun by then, since its lease must outlast its attempt."""
+
+logger = logging.getLogger("quorumlog.outbox")
 
 
 @dataclass(eq=False)
@@ -40,161 +46,177 @@ class _Job:
     """The messages of one key that the relay has handed over."""
 
     messages: list[Message]
-    done: asyncio.Future[list[AttemptResult]]
+    """Those that have no result yet."""
+    alone: int
+    """How many of the next ones must not share a transaction."""
     results: list[AttemptResult] = field(default_factory=list)
-    alone: int = 0
-    """How many of the next messages must run alone."""
+    claimed_at: float = field(default_factory=time.monotonic)
+    is_over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Handler:
     """The transport for `consumer://`, if the consumer has a function."""
 
-    def __init__(self, connect: Source, function: Callable[..., Any], timeout_s: float) -> None:
-        """Raises TypeError if the function has the wrong parameters."""
+    def __init__(
+        self,
+        connect: Source,
+        function: Callable[..., Any],
+        timeout_s: float,
+        concurrency: int | None,
+        shares: bool,
+    ) -> None:
+        """Raises TypeError if the function has the wrong parameters, and ValueError for the concurrency."""
+        self._concurrency = CONCURRENCY if concurrency is None else concurrency
+        if self._concurrency not in range(1, SHARES + 1):
+            raise ValueError(f"concurrency must be a whole number from 1 to {SHARES}")
         self._connect = connect
-        self._function = function
-        self._takes_message = _required_arguments(function) == 3
-        self._payload_type = _payload_type(function)
+        self._function = Function(function)
         self._timeout_s = timeout_s
+        self._shares = shares
+        self._is_asynchronous = False
         self._waiting: deque[_Job] = deque()
-        self._batches: set[asyncio.Task[None]] = set()
-        self._on_time = 0
-        """The batches that are running, and are not overdue."""
-        self._idle_threads: list[DaemonThread] = []
+        self._running: set[asyncio.Task[None]] = set()
+        self._overdue: set[str] = set()
+        """The ids of the messages whose calls have timed out, and still hold their threads."""
+        self._idle_threads: list[io.DaemonThread] = []
         self._duration_s = 0.0
-        """A moving average of the function's duration."""
-        self._may_share = False
-        """Whether a message has succeeded. Until then, each runs alone, in case the function commits."""
-        self._batches_max = BATCHES_MAX
+        """A moving average of the time that an attempt takes; 0 before the first."""
+
+    def adapt_to(self, database: Database) -> None:
+        """Learn what kind of database the service has, from a connection that has been used."""
+        self._is_asynchronous = database.is_asynchronous
+        if database.is_sqlite:
+            self._concurrency = 1  # it has one writer at a time
+        self._stop_sharing(database.why_not_shareable())
 
     def cost(self) -> int:
-        """Return the share of a slot that a message takes."""
-        return min(int(SLOT * self._duration_s / SLOT_S) + 1, SLOT) if self._may_share else SLOT
+        """Return how many of the relay's shares a message takes."""
+        per_thread = SHARES // self._concurrency
+        return min(ceil(per_thread * (self._duration_s or CLAIMED_S) / CLAIMED_S), per_thread)
 
     async def close(self) -> None:
         self._waiting.clear()
-        for task in self._batches:
+        for task in self._running:
             task.cancel()
-        await asyncio.gather(*self._batches, return_exceptions=True)
-        self._on_time = 0
+        await asyncio.gather(*self._running, return_exceptions=True)
         while self._idle_threads:
             self._idle_threads.pop().shutdown()
 
-    async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
-        """Attempt a message and its successors, up to the first that does not succeed."""
-        loop = asyncio.get_running_loop()
-        job = _Job([first, *first.successors], loop.create_future(), alone=int(first.state != WAITING))
+    async def deliver(self, first: Message) -> list[AttemptResult]:
+        """Attempt a message and some of its successors, up to the first that does not succeed."""
+        if first.id in self._overdue:
+            return [self._put_off(first)]
+        job = _Job([first, *first.successors], alone=0 if first.is_new else 1)
         if not self._waiting:
-            loop.call_soon(self._start_batches)  # after the other messages of this poll have arrived
+            asyncio.get_running_loop().call_soon(self._start)  # when all jobs of this poll have arrived
         self._waiting.append(job)
-        return await job.done
-
-    def _start_batches(self) -> None:
-        wanted = int(self._duration_s / S_PER_BATCH) + 1
-        while self._waiting and self._on_time < wanted and len(self._batches) < self._batches_max:
-            self._on_time += 1
-            task = asyncio.create_task(self._run(self._take_parts()))
-            self._batches.add(task)
-            task.add_done_callback(self._batches.remove)
-            task.add_done_callback(lambda _: self._start_batches())
-
-    def _take_parts(self) -> dict[_Job, Part]:
-        """Take the messages of the next batch out of the queue."""
-        parts: dict[_Job, Part] = {}
-        room = (
-            min(int(BATCH_S_MAX / (self._duration_s or BATCH_S_MAX)), MESSAGES_MAX) if self._may_share else 1
-        )
-        if self._waiting[0].alone or room <= 1:
-            job = self._waiting.popleft()
-            return {job: [job.messages[len(job.results)]]}
-        while self._waiting and room and not self._waiting[0].alone:
-            job = self._waiting.popleft()
-            parts[job] = job.messages[len(job.results) :][:room]
-            room -= len(parts[job])
-        return parts
-
-    async def _run(self, parts: Mapping[_Job, Part]) -> None:
-        jobs, batch = dict(enumerate(parts)), Batch(self._call, list(parts.values()))
-        thread = self._idle_threads.pop() if self._idle_threads else DaemonThread("outbox handler")
-
-        async def run(database: Database) -> dict[int, Outcome]:
-            if database.is_sqlite:
-                self._batches_max = 1  # it has one writer at a time
-            return await batch.run(database)
-
-        running = asyncio.create_task(use_database(self._connect, run, thread))
         try:
-            await asyncio.wait([running], timeout=min(OVERDUE_S, self._timeout_s))
-            self._on_time -= 1
+            async with asyncio.timeout(WAIT_S_MAX):
+                await job.is_over.wait()
+        except TimeoutError:
+            if job not in self._waiting:
+                await job.is_over.wait()
+        finally:
+            if not job.is_over.is_set() and job in self._waiting:
+                self._waiting.remove(job)
+            job.is_over.set()
+        return job.results or [self._put_off(first)]
+
+    def _put_off(self, message: Message) -> AttemptResult:
+        """Return the result for a message that cannot be attempted now."""
+        if message.id in self._overdue:
+            return AttemptResult("ONGOING", "an earlier call of the function has still not returned")
+        overdue = f"{len(self._overdue)} of {self._concurrency} calls of the function are overdue"
+        return AttemptResult("ONGOING", f"no thread was free for {WAIT_S_MAX:g} s: {overdue}")
+
+    def _stop_sharing(self, reason: str) -> None:
+        if self._shares and reason:
+            self._shares = False
+            logger.warning("messages do not share transactions, despite share_transactions: %s", reason)
+
+    def _start(self) -> None:
+        """Give the waiting jobs to the free threads."""
+        while self._waiting and (free := self._concurrency - len(self._running)) > 0:
+            task = asyncio.create_task(self._supervise(*self._take(free)))
+            self._running.add(task)
+            task.add_done_callback(self._running.remove)
+            task.add_done_callback(lambda _: self._start())
+
+    def _take(self, free: int) -> tuple[list[_Job], Series | Batch]:
+        """Take the work for one of `free` threads out of the queue."""
+        first = self._waiting[0]
+        if first.alone or not self._shares:
+            self._waiting.popleft()
+            return [first], Series(self._function, first.messages[: first.alone if self._shares else None])
+        jobs: list[_Job] = []
+        parts, room, jobs_max = [], MESSAGES_MAX, ceil(len(self._waiting) / free)
+        while room and len(jobs) < jobs_max and not self._waiting[0].alone:
+            jobs.append(self._waiting.popleft())
+            parts.append(jobs[-1].messages[:room])
+            room -= len(parts[-1])
+        if room == MESSAGES_MAX - 1:
+            return jobs, Series(self._function, parts[0])
+        return jobs, Batch(self._function, parts, self._timeout_s)
+
+    async def _supervise(self, jobs: Sequence[_Job], work: Series | Batch) -> None:
+        """Run the work, and settle its jobs when it ends or times out. Return when its thread is free."""
+        began_at, running = time.monotonic(), self._launch(work)
+        try:
+            while not running.done() and (left_s := work.began_at + self._timeout_s - time.monotonic()) > 0:
+                await asyncio.wait([running], timeout=left_s)
             if not running.done():
-                self._settle({jobs.pop(index): Outcome() for index in batch.withdraw()})
-                self._start_batches()
-                await asyncio.wait([running], timeout=self._timeout_s - OVERDUE_S)
-            outcomes = self._outcomes(batch, running)
-            self._settle({job: outcomes.get(index, Outcome()) for index, job in jobs.items()})
-            if running.cancel():
-                self._start_batches()
-                await asyncio.wrap_future(thread.submit(bool))  # a thread cannot be interrupted
-        except BaseException:
+                self._overdue.add(message_id := work.current.id)
+                running.add_done_callback(lambda _: self._overdue.discard(message_id))
+            self._settle(jobs, work, self._problem_of(running), time.monotonic() - began_at)
+            if not running.done():
+                if self._is_asynchronous:
+                    running.cancel()
+                self._start()
+                await asyncio.wait([running])
+        finally:
             running.cancel()
-            thread.shutdown()
-            raise
-        self._idle_threads.append(thread)
 
-    def _outcomes(self, batch: Batch, running: asyncio.Task[dict[int, Outcome]]) -> Mapping[int, Outcome]:
-        """Return the outcomes of a batch that has ended, or timed out."""
-        if not running.done() or running.cancelled():
-            timeout = f"the function has not returned within {self._timeout_s:g} s"
-            failure = AttemptResult("", "the function was cancelled" if running.done() else timeout)
-            return {0: Outcome([failure])} if batch.is_alone else batch.undone()
-        try:
-            outcomes = running.result()
-        except Exception as error:  # the database is down, which does not count against the messages
-            outage = Outcome([result_of(error)._replace(verdict="ONGOING")])
-            return dict.fromkeys(range(len(batch.parts)), outage)
-        has_succeeded = any(SUCCESS in each.results for each in outcomes.values())
-        self._may_share = (self._may_share or has_succeeded) and not batch.has_met_commit
-        return outcomes
+    def _launch(self, work: Series | Batch) -> asyncio.Future[None]:
+        if self._is_asynchronous:
+            return asyncio.create_task(work.run(self._use_in_task))
+        thread = self._idle_threads.pop() if self._idle_threads else io.DaemonThread("outbox handler")
+        running = asyncio.wrap_future(thread.submit(copy_context().run, lambda: io.run(work.run(self._use))))
+        running.add_done_callback(
+            lambda _: thread.shutdown() if running.cancelled() else self._idle_threads.append(thread)
+        )
+        return running
 
-    def _settle(self, outcomes: Mapping[_Job, Outcome]) -> None:
+    # Each transaction gets a copy of the context variables, so that none sees what another has set.
+
+    async def _use(self, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
+        return copy_context().run(use_like_a_request, self._connect, body)
+
+    async def _use_in_task(self, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
+        return await asyncio.create_task(use(self._connect, body))
+
+    def _problem_of(self, running: asyncio.Future[None]) -> str:
+        """Return why the work has not come to its end; "" if it has."""
+        if not running.done():
+            return f"the function has not returned within {self._timeout_s:g} s"
+        if running.cancelled():
+            return "the function was cancelled"
+        error = running.exception()  # such as SystemExit
+        return f"the function has raised {type(error).__name__}" if error else ""
+
+    def _settle(self, jobs: Sequence[_Job], work: Series | Batch, problem: str, elapsed_s: float) -> None:
         """End the jobs that are over, and queue the others again."""
-        for job, (results, alone) in outcomes.items():
+        outcomes = work.outcomes(problem)
+        if isinstance(work, Batch):
+            self._stop_sharing(work.why_not_shareable)
+        duration_s = elapsed_s / max(sum(len(each.results) + each.alone for each in outcomes), 1)
+        self._duration_s += (duration_s - self._duration_s) / 8 if self._duration_s else duration_s
+        for job, (results, alone) in zip(jobs, outcomes, strict=True):
             job.results += results
+            rest = job.messages[len(results) :]
+            job.messages = list(takewhile(lambda each: each.id not in self._overdue, rest))
             job.alone = max(job.alone - len(results), alone)
-            if job.done.done():  # the relay has stopped
-                continue
-            if len(job.results) == len(job.messages) or (results and results[-1] != SUCCESS):
-                job.done.set_result(job.results)
-            else:
+            is_late = time.monotonic() - job.claimed_at >= (CLAIMED_S if job.results else WAIT_S_MAX)
+            if is_late or not job.messages or (results and results[-1] != SUCCESS):
+                job.is_over.set()
+            elif not job.is_over.is_set():  # or the relay has stopped
                 self._waiting.append(job)
-
-    def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
-        """Call the function, time it, and discard its result."""
-        began = time.monotonic()
-        resume_trace(message.trace)
-        payload = _parse(message.payload.encode(), self._payload_type)
-        answer = self._function(handle, payload, *([received(message)] if self._takes_message else []))
-
-        def note_duration() -> None:
-            duration_s = time.monotonic() - began
-            self._duration_s += (duration_s - self._duration_s) / 8 if self._duration_s else duration_s
-
-        async def finish() -> None:
-            await answer
-            note_duration()
-
-        if inspect.isawaitable(answer):
-            return finish()
-        note_duration()
-        return None
-
-
-def _required_arguments(function: Callable[..., Any]) -> int:
-    """Return with how many positional arguments the function is called: 2, or 3 if it needs them."""
-    for count in (2, 3):
-        try:
-            signature_of(function).bind(*[None] * count)
-        except TypeError:
-            continue
-        return count
-    raise TypeError("a consumer's function takes (handle, payload), or (handle, payload, message)")

@@ -29,15 +29,13 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 
 from .._protocol.trace_context import read_trace, trace_fields
-from ..barrier import FIRST_CALL, Barrier, first_call_row
+from ..barrier_batches import check_barrier, record_received
 from ..databases import Database
-from ..outcomes import STORED
-from ..tables.definitions import BARRIER
 from ..transactions import new_gid
 from .destinations import PAYLOAD_BYTES_MAX
 from .leases import check_table
 from .names import CONSUMER_SCHEME, as_name, consumer_url, with_consumer, without_consumer
-from .table import AttemptResult, Message, insert, insert_rows, markers, with_metadata
+from .table import AttemptResult, Message, insert, with_metadata
 
 UNREADABLE_URL: Final = "unreadable://"
 """The URL of a record that cannot be delivered."""
@@ -157,24 +155,16 @@ class Inbox(NamedTuple):
     async def check_tables(self, database: Database) -> None:
         """Raise the driver's error unless the database could store a message."""
         await check_table(database)
-        await database.select("SELECT op FROM dtm_barrier WHERE gid = ?", self.name)
+        await check_barrier(database)
 
     async def store(self, entries: Sequence[Entry], database: Database) -> None:
         """Insert the entries that are not duplicates, in the caller's transaction."""
         await database.limit_lock_waits()
-        new: dict[str, Entry] = {}
+        firsts: dict[str, Entry] = {}
         for entry in entries:
-            new.setdefault(entry.message_id, entry)
-        for (message_id,) in await database.select(
-            f"SELECT gid FROM dtm_barrier WHERE gid IN ({markers(new)})"  # noqa: S608 - markers
-            " AND branch_id = ? AND op = ? AND barrier_id = ?",
-            *(*new, self.name, "action", FIRST_CALL),
-        ):
-            del new[message_id]
-            await Barrier(message_id, STORED, self.name, "action").rewrite(database)  # a standby may lack it
-        done = [first_call_row(gid, STORED, self.name, "action", reason="action") for gid in new]
-        await insert_rows(database, BARRIER.name, done)
-        rows = [row for entry in new.values() for row in entry.rows]
+            firsts.setdefault(entry.message_id, entry)
+        new_ids = await record_received(database, firsts, self.name)
+        rows = [row for entry in firsts.values() if entry.message_id in new_ids for row in entry.rows]
         for is_small, run in groupby(rows, lambda row: len(str(row["payload"])) <= _SMALL_PAYLOAD_BYTES):
             for statement in [list(run)] if is_small else [[row] for row in run]:
                 await insert(database, statement)

@@ -252,7 +252,8 @@ def client_settings(
     given: str | Mapping[str, Any] | None, defaults: Mapping[str, Any], fixed: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the settings of a client of librdkafka: the service's override the defaults, but not `fixed`."""
-    own = _parse(given)
+    own = dict(_parse(given))
+    own |= own.pop("default.topic.config", None) or {}  # confluent-kafka would apply these last
     if "@" in str(own.get("bootstrap.servers")):  # librdkafka would log it
         raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
     # Some settings have two names, and the one that comes last wins.

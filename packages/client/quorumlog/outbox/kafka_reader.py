@@ -139,6 +139,7 @@ class KafkaReader:
         try:
             for start in starts:
                 self._client.seek(start)
+            self._client.store_offsets(offsets=starts)  # or the next rebalance would commit the old ones
         except KafkaException:  # a rebalance is under way, so the next poll tries again
             return
         self._client.commit(offsets=starts)

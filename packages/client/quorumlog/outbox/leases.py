@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from .._protocol.backoff import backoff_s
 from ..databases import Database
+from ..databases.statements import listed
 from .fairness import Candidate
 from .reversals import FAILED, REFUSED, reversal_metadata
 from .table import (
@@ -20,7 +21,6 @@ from .table import (
     AttemptResult,
     Message,
     after_in_key,
-    listed,
     now_ms,
     payload_bytes,
     printable,

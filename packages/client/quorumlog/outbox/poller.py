@@ -53,8 +53,9 @@ class Poller:
         self._lease_s = timeout_s + LEASE_MARGIN_S
         self._poll_s = poll_s
         self._keep_s = keep_s
-        self._queue = FairQueue()
-        self._scanner = Scanner(self._queue, poll_s, receiver or Receiver())
+        receiver = receiver or Receiver()
+        self._queue = FairQueue(receiver.least_cost)
+        self._scanner = Scanner(self._queue, poll_s, receiver)
         self._results: list[tuple[Message, AttemptResult]] = []
         """Not recorded yet. Nothing is claimed until they are, so the slots limit their number."""
         self._taken: list[Candidate] = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final, Self
@@ -173,8 +173,7 @@ class Relay:
         try:
             while True:
                 try:
-                    poll = partial(poller.poll, claims=not stopping.done(), new_ids=self._take_new_ids())
-                    claimed = await use_database(self._connect, poll, thread)
+                    claimed = await self._poll(poller, thread, claims=not stopping.done())
                     pause_s, self._last_error = poller.pause_s(), ""
                 except Exception as error:  # the results are written later, or their leases expire
                     claimed, pause_s = [], self._poll_s
@@ -197,9 +196,9 @@ class Relay:
 
     # A consumer overrides these four.
 
-    def _take_new_ids(self) -> Sequence[str]:
-        """Return the ids of messages that this process has stored since the last poll."""
-        return ()
+    async def _poll(self, poller: Poller, thread: DaemonThread, *, claims: bool) -> list[Message]:
+        """Record the results of attempts, and return newly claimed messages."""
+        return await use_database(self._connect, partial(poller.poll, claims=claims), thread)
 
     def _with_settings(self, message: Message) -> Message:
         """Return a claimed message with the URLs to which it goes now."""

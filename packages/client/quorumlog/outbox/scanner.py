@@ -24,10 +24,11 @@ from math import inf
 from typing import Final, NamedTuple
 
 from ..databases import Database
+from ..databases.statements import listed, markers
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue, Route
 from .inbox import UNREADABLE_URL
 from .names import CONSUMER_SCHEME, consumer_of, consumer_url
-from .table import listed, markers, now_ms, payload_bytes
+from .table import now_ms, payload_bytes
 from .throttled_log import ThrottledLog
 
 PAUSE_S_MIN: Final = 0.04
@@ -67,7 +68,10 @@ class Receiver(NamedTuple):
     name: str = ""
     source: str = ""
     cost: Callable[[], int] = lambda: SLOT
-    """Returns the share of a slot that one of its messages takes at least."""
+    """Returns the shares of a slot that one of its messages takes at least."""
+
+    def least_cost(self, url: str) -> int:
+        return self.cost() if url.startswith(CONSUMER_SCHEME) else 1
 
 
 class Scanner:
@@ -199,10 +203,8 @@ class Scanner:
 
     def _cost(self, row: _Row, url: str) -> int:
         """Return the share of a slot that a message takes. A retry goes alone, and may be a call."""
-        if row.is_retry or not url.startswith(("kafka://", CONSUMER_SCHEME)):
-            return SLOT
-        least = self._receiver.cost() if url.startswith(CONSUMER_SCHEME) else 1
-        return min(max(row.size // SHARE_BYTES + 1, least), SLOT)
+        is_cheap = not row.is_retry and url.startswith(("kafka://", CONSUMER_SCHEME))
+        return min(row.size // SHARE_BYTES + 1, SLOT) if is_cheap else SLOT
 
 
 async def _read(database: Database, condition: str, *values: int) -> list[_Row]:

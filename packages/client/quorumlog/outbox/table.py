@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import parse_qsl, urlencode
@@ -13,6 +12,7 @@ from .._protocol.redaction import redact_url
 from .._protocol.trace_context import TraceContext, read_trace, trace_fields
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
+from ..databases.statements import insert_rows
 from ..http import split_url
 from ..tables.creation import create
 from ..tables.definitions import OUTBOX
@@ -61,8 +61,15 @@ class Message(NamedTuple):
     may_have_arrived: int
     """Whether an attempt before this one may have reached the consumer."""
     lease: str
+    reason: str = ""
+    """Why its last attempt did not succeed; "" before the first."""
     successors: tuple[Message, ...] = ()
     """The next messages of its key, if its transport can deliver them in one go. Its lease covers them."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no attempt of it is known."""
+        return self.state == WAITING and not self.reason
 
     @property
     def is_reversible(self) -> bool:
@@ -229,23 +236,6 @@ async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]
     await insert_rows(database, OUTBOX.name, [{**defaults, **each} for each in messages])
 
 
-async def insert_rows(database: Database, table: str, rows: Sequence[Mapping[str, str | int]]) -> None:
-    """Insert rows that have the same columns, in this order and with one statement."""
-    if not rows:
-        return
-    names = list(rows[0])
-    into = f"INSERT INTO {table} ({', '.join(names)})"
-    if database.is_postgres and len(rows) > 1:  # psycopg would parse thousands of markers in Python
-        await database.execute(
-            f"{into} SELECT {', '.join(names)} FROM json_populate_recordset(CAST(NULL AS {table}),"  # noqa: S608
-            " CAST(CAST(? AS text) AS json)) WITH ORDINALITY ORDER BY ordinality",
-            json.dumps(rows),
-        )
-    else:
-        values = ", ".join([f"({markers(names)})"] * len(rows))
-        await database.execute(f"{into} VALUES {values}", *(row[name] for row in rows for name in names))
-
-
 def after_in_key(database: Database, key: str, number: int) -> tuple[str, str, list[str | int]]:
     """Return how to select the rows of a key after a number, in order: a hint, a condition and its values."""
     # PostgreSQL and MySQL may otherwise scan the primary key, which is in the right order too.
@@ -326,13 +316,3 @@ def run_transaction(
     """Run `body` in a new transaction. Returns its result, or a coroutine if the database is asynchronous."""
     result: Result | Awaitable[Result] = use(connection, lambda database: transact(database, body))
     return result
-
-
-def markers(values: Any) -> str:
-    """Return a `?` for each value, separated by commas."""
-    return ", ".join("?" * len(values))
-
-
-def listed(numbers: Iterable[int]) -> str:
-    """Return numbers as SQL, separated by commas. Drivers take longer for as many markers."""
-    return ", ".join(str(int(number)) for number in numbers)

@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+from contextlib import closing
 from itertools import count
 
 import pytest
 
 from quorumlog import Refused
-from quorumlog.outbox import consumer, leases
+from quorumlog.databases import base
+from quorumlog.outbox import consumer, handlers, leases
 from tests.library.databases.shop import SOURCES, close, sql
 from tests.library.outbox.account import Account
-from tests.library.outbox.scripted_broker import Reader, consume, consuming, orders, sizes
+from tests.library.outbox.scripted_broker import Reader, consume, consuming, orders, shares, sizes
 from tests.support.outbox_producer import until
+from tests.support.servers import Postgres
 
-__all__ = ["sizes"]
+__all__ = ["shares", "sizes"]
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +34,7 @@ async def account(request, servers, monkeypatch):
     drop = "DROP TABLE IF EXISTS quorumlog_outbox, dtm_barrier, paid"
     server.execute(drop)
     async with Account(server.connect).serve() as serving:
-        serving.source = open_source(server)
+        serving.source, serving.is_postgres = open_source(server), isinstance(server, Postgres)
         yield serving
         await close(serving.source)
     server.execute("DROP TABLE quorumlog_outbox, paid")
@@ -66,71 +69,152 @@ def paying():
 
 
 @pytest.mark.parametrize("account", SOURCES, indirect=True)
-async def test_batches_with_each_driver(account, sizes):
+async def test_each_driver(account, shares, sizes, caplog):
     records = orders(60, 2, m20="refuse", m31="fail", m45="INSERT INTO missing VALUES (1)")
     await consume(account, *records, function=paying(), connect=account.source, failures_max=2)
     expected = [number for number in range(60) if number not in (20, 31, 45)]
     assert sorted(account.paid(), key=lambda n: n % 2) == sorted(expected, key=lambda n: n % 2)
     causes = {number: each.cause for number, each in account.reversals.items()}
     assert causes == {20: "refused", 31: "failed", 45: "failed"}
-    assert max(sizes) > 5
+    assert bool(sizes) == (shares and account.is_postgres)
+    assert caplog.text.count("do not share transactions") == (shares and not account.is_postgres)
 
 
 @pytest.mark.parametrize("account", SOURCES, indirect=True)
-async def test_a_function_that_commits_repeats_and_loses_nothing(account, sizes):
+async def test_a_lost_connection_counts_against_no_message(account, shares):
+    def pay_or_die(handle, order):
+        return pay(handle, [order[0], deaths.pop() if order[0] == 10 and deaths else "pay"])
+
+    kill = "SELECT pg_terminate_backend(pg_backend_pid())" if account.is_postgres else "KILL CONNECTION_ID()"
+    pay, deaths = paying(), [kill] * 3
+    await consume(account, *orders(20, 2), function=pay_or_die, connect=account.source, failures_max=1)
+    assert (sorted(account.paid()), deaths) == (list(range(20)), [])
+
+
+@pytest.mark.parametrize(
+    "account", ["psycopg", "postgres session", "mysql pymysql", "mysql django"], indirect=True
+)
+async def test_a_lock_timeout_counts_against_no_message_even_if_it_is_wrapped(account, shares, monkeypatch):
+    def pay(handle, order):
+        try:
+            sql("UPDATE paid SET place = place + 1")(handle)
+        except Exception as error:
+            raise RuntimeError("cannot book the payment") from error
+
+    monkeypatch.setattr(base, "LOCK_TIMEOUT_S", 1)
+    account.execute("INSERT INTO paid VALUES (0, 0)")
+    with closing(account.connect()) as report:
+        report.cursor().execute("SELECT * FROM paid FOR UPDATE")
+        async with consuming(
+            account, Reader(*orders(12, 3)), function=pay, connect=account.source, failures_max=1
+        ):
+            await until(lambda: len(account.status().stuck) == 3)
+            report.commit()
+            await until(account.is_done)
+    assert (account.select("SELECT place FROM paid"), account.reversals) == ([(12,)], {})
+
+
+@pytest.mark.parametrize("account", ["mysql pymysql"], indirect=True)
+async def test_on_mysql_a_function_that_locks_and_then_reads_sees_the_last_commit(account, shares):
+    def withdraw(cursor, order):
+        has_begun.set()
+        cursor.execute("SELECT 1 FROM paid WHERE place = 0 FOR UPDATE")
+        cursor.execute("SELECT SUM(number) FROM paid")
+        balances.append(cursor.fetchone()[0])
+
+    has_begun, balances = threading.Event(), []
+    account.execute("INSERT INTO paid VALUES (0, 100)")
+    with closing(account.connect()) as web:
+        web.cursor().execute("UPDATE paid SET number = 20")
+        async with consuming(account, Reader(*orders(20, 20)), function=withdraw):
+            await until(has_begun.is_set)
+            web.commit()
+            await until(account.is_done)
+    assert balances == [20] * 20
+
+
+@pytest.mark.parametrize("account", SOURCES, indirect=True)
+async def test_a_function_that_commits_repeats_and_loses_nothing(account, shares):
     reader = Reader(*orders(40, 40, m30="COMMIT"))
     async with consuming(account, reader, function=paying(), connect=account.source):
         await until(lambda: account.states().count("sent") == 39)
         await until(lambda: "has committed by itself" in str(account.status().stuck))
     assert (sorted(account.paid()), account.reversals) == (list(range(40)), {})
-    assert max(sizes) > 5
 
 
-@pytest.mark.parametrize("number", [0, 30], ids=["alone", "in a batch"])
-async def test_a_function_that_hangs_blocks_no_other_key_and_cannot_commit_later(account, sizes, number):
+async def test_calls_that_hang_keep_one_thread_each_and_harm_no_other_key(account, shares):
     release, hung, pay = threading.Event(), [], paying()
 
     def hang(cursor, order):
         pay(cursor, order)
-        if order[0] == number:
-            hung.append(threading.current_thread())
+        if order[1] == "hang" and not release.is_set():
+            hung.append(order[0])
             release.wait(120)
 
-    async with consuming(account, Reader(*orders(40, 40)), function=hang, timeout_s=1, failures_max=1):
+    records = orders(100, 100, m20="hang", m23="hang", m41="hang", m42="hang")
+    async with consuming(account, Reader(*records), function=hang, timeout_s=3, failures_max=2):
         try:
-            await until(lambda: {*account.paid(), *account.reversals} >= {*range(40)} - {number})
+            await until(lambda: len(account.paid()) == 96)
+            await until(lambda: str(account.status().stuck).count("has still not returned") == 4)
         finally:
             release.set()
         await until(account.is_done)
-    for thread in hung:
-        await asyncio.to_thread(thread.join)
-    assert sorted([*account.paid(), *account.reversals]) == list(range(40))
+    assert (sorted(hung), sorted(account.paid())) == ([20, 23, 41, 42], list(range(100)))
 
 
-async def test_slow_functions_run_side_by_side(account):
-    """Each waits for another, once one has shown that they are slow."""
-    together, pay = threading.Barrier(2, timeout=60), paying()
+async def test_the_locks_of_a_batch_end_with_its_timeout(account, sizes):
+    def pay(cursor, order):
+        if order[0] == 20:
+            release.wait(120)
+        cursor.execute("UPDATE paid SET place = place + 1")
 
-    def wait_and_pay(cursor, order):
-        if order[0]:
-            together.wait()
-        pay(cursor, order)
+    release, options = threading.Event(), {"timeout_s": 2, "share_transactions": True}
+    account.execute("INSERT INTO paid VALUES (0, 0)")
+    async with consuming(account, Reader(*orders(21)), function=pay, **options):
+        try:
+            await until(lambda: account.select("SELECT place FROM paid") == [(20,)])
+        finally:
+            release.set()
+        await until(account.is_done)
+    assert account.select("SELECT place FROM paid") == [(21,)] and sizes
 
-    await consume(account, *orders(7, 7), function=wait_and_pay)
-    assert sorted(account.paid()) == list(range(7))
+
+async def test_it_says_so_if_no_thread_is_free(account, caplog, monkeypatch):
+    monkeypatch.setattr(handlers, "WAIT_S_MAX", 0.1)
+    release, options = threading.Event(), {"timeout_s": 0.5, "concurrency": 1, "failures_max": 2}
+    async with consuming(account, Reader(*orders(2, 2)), function=lambda *_: release.wait(120), **options):
+        try:
+            await until(lambda: "no thread was free for 0.1 s: 1 of 1 calls" in str(account.status().stuck))
+            await until(lambda: "the function has not returned within 0.5 s" in caplog.text)
+        finally:
+            release.set()
+        await until(account.is_done)
+    assert account.states() == ["sent"] * 2
+
+
+@pytest.mark.parametrize("concurrency", [1, 3, 20])
+async def test_different_keys_run_side_by_side_up_to_the_limit(account, concurrency):
+    def wait_for_the_others(cursor, order):
+        threads.add(threading.current_thread())
+        together.wait()
+
+    together, threads = threading.Barrier(concurrency, timeout=60), set()
+    records = orders(2 * concurrency, 2 * concurrency)
+    await consume(account, *records, function=wait_for_the_others, concurrency=concurrency)
+    assert (account.states(), len(threads)) == (["sent"] * len(records), concurrency)
 
 
 @pytest.mark.parametrize("account", ["psycopg", "pymysql"], indirect=True)
-async def test_two_processes_whose_batches_deadlock(account):
+async def test_two_processes_whose_transactions_need_the_same_rows(account, shares):
     def transfer(cursor, order):
         cursor.execute("UPDATE wallets SET yuan = yuan + 1 WHERE id = %s", [order[0] * 7 % 11])
 
     account.execute("CREATE TABLE wallets (id INTEGER PRIMARY KEY, yuan INTEGER)")
     try:
         account.execute(f"INSERT INTO wallets VALUES {', '.join(f'({n}, 0)' for n in range(11))}")  # noqa: S608
-        records = [each._replace(key=b"k%d" % (n % 20)) for n, each in enumerate(orders(600))]
+        records = [each._replace(key=b"k%d" % (n % 20)) for n, each in enumerate(orders(300))]
         halves = [[each for each in records if int(each.key[1:]) % 2 == half] for half in (0, 1)]
         await asyncio.gather(*(consume(account, *half, function=transfer, failures_max=1) for half in halves))
-        assert (account.select("SELECT SUM(yuan) FROM wallets"), account.reversals) == ([(600,)], {})
+        assert (account.select("SELECT SUM(yuan) FROM wallets"), account.reversals) == ([(300,)], {})
     finally:
         account.execute("DROP TABLE wallets")

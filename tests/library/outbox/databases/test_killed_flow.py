@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import product
@@ -25,7 +25,7 @@ from tests.library.outbox.flow import KEYS, STEPS
 from tests.library.outbox.processes import DEADLINE_S, Process, ending
 from tests.support.outbox_producer import Producer, connect_fast
 from tests.support.ports import free_ports
-from tests.support.servers import Rabbitmq
+from tests.support.servers import KINDS, Rabbitmq
 from tests.support.servers.kafka import Kafka
 
 __all__ = ["broker"]
@@ -79,30 +79,57 @@ def kill_at_random(directory: Path, victims: list[Any], account: Producer, rando
         victim.start()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("broker", "form", "seed"),
-    [
-        ("kafka", "participant", 1),
-        ("classic", "participant", 2),
-        ("kafka", "function", 3),
-        ("quorum", "function", 4),
-    ],
-    indirect=["broker"],
-)
-def test_each_order_ends_paid_or_reversed(
-    broker: Broker, form: str, seed: int, servers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shop, account = (Producer(partial(connect_fast, tmp_path / name)) for name in ("shop.db", "account.db"))
+@pytest.fixture
+def server(request: pytest.FixtureRequest, servers: Any) -> Iterator[Any]:
+    """The kind and the directory of the account's database server; None for SQLite."""
+    if request.param == "sqlite":
+        yield None
+        return
+    running, drop = (
+        servers(KINDS[request.param]),
+        "DROP TABLE IF EXISTS quorumlog_outbox, dtm_barrier, payments",
+    )
+    running.execute(drop)
+    yield request.param, str(running.directory)
+    running.execute(drop)
+
+
+def create_services(directory: Path, server: Any) -> tuple[Producer, Producer]:
+    connect = (
+        KINDS[server[0]].connection(server[1]) if server else partial(connect_fast, directory / "account.db")
+    )
+    shop, account = Producer(partial(connect_fast, directory / "shop.db")), Producer(connect)
     for service in (shop, account):
         create_table(service.connect)
     shop.execute("CREATE TABLE orders (number, fate, message_id)")
     shop.execute("CREATE TABLE cancellations (number, cause)")
-    account.execute("CREATE TABLE payments (number)")
-    ports = dict(zip(("shop", "account"), free_ports(2), strict=True))
-    monkeypatch.setenv(
-        "FLOW", json.dumps({"seed": seed, "source": broker.url, "broker": broker.settings, **ports})
+    account.execute(
+        f"CREATE TABLE payments (place {'SERIAL' if server else 'INTEGER PRIMARY KEY'}, number INTEGER)"
     )
+    return shop, account
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("broker", "server", "form", "shares", "seed"),
+    [
+        ("kafka", "sqlite", "participant", False, 1),
+        ("classic", "sqlite", "participant", False, 2),
+        ("quorum", "sqlite", "batches", True, 3),
+        ("kafka", "postgres", "function", False, 4),
+        ("kafka", "postgres", "batches", True, 5),
+        ("kafka", "mysql", "function", False, 6),
+        ("kafka", "mysql", "function", True, 7),  # where each message runs alone all the same
+    ],
+    indirect=["broker", "server"],
+)
+def test_each_order_ends_paid_or_reversed(
+    broker: Broker, server: Any, form: str, shares: bool, seed: int, servers: Any, tmp_path: Path, monkeypatch
+) -> None:
+    shop, account = create_services(tmp_path, server)
+    ports = dict(zip(("shop", "account"), free_ports(2), strict=True))
+    flow = {"seed": seed, "source": broker.url, "broker": broker.settings, "server": server, "shares": shares}
+    monkeypatch.setenv("FLOW", json.dumps(flow | ports))
 
     def has_ended() -> bool:
         [(received,)] = account.select("SELECT COUNT(*) FROM quorumlog_outbox")
@@ -111,14 +138,14 @@ def test_each_order_ends_paid_or_reversed(
     with ExitStack() as all_ends:
         processes = kill_at_each_step(tmp_path, form, Random(seed), all_ends)
         processes += [run(tmp_path, all_ends, role) for role in ("relay", form)]
-        server = servers(Kafka if "kafka" in broker.settings else Rabbitmq)
-        kill_at_random(tmp_path, [server, *processes], account, Random(seed))
+        running_broker = servers(Kafka if "kafka" in broker.settings else Rabbitmq)
+        kill_at_random(tmp_path, [running_broker, *processes], account, Random(seed))
         (tmp_path / "closed").touch()
         wait_until((tmp_path / "sold").exists, tmp_path)
         orders = shop.select("SELECT * FROM orders ORDER BY number")
         wait_until(has_ended, tmp_path)
 
-    paid = [number for (number,) in account.select("SELECT number FROM payments ORDER BY rowid")]
+    paid = [number for (number,) in account.select("SELECT number FROM payments ORDER BY place")]
     cancellations = shop.select("SELECT number, cause FROM cancellations ORDER BY rowid")
     cancelled, causes = [number for number, _ in cancellations], dict(cancellations)
     assert paid and sorted(paid + cancelled) == [number for number, _, _ in orders]

@@ -84,6 +84,17 @@ async def test_a_recreated_topic_is_read_from_its_start(
         assert await numbers_up_to(16, reader) == [16]
 
 
+async def test_a_rebalance_does_not_commit_the_offsets_of_a_deleted_topic(topic: Topic) -> None:
+    reader = topic.reader({"group.protocol": "consumer"})
+    topic.write(range(5))
+    async with reader.subscribe():
+        await numbers_up_to(4, reader)
+        reader._rewind()  # and the group takes the partition away before the next record is stored
+    topic.write([5])
+    async with reader.subscribe():
+        assert await numbers_up_to(5, reader) == list(range(6))
+
+
 async def test_records_that_retention_has_deleted(topic: Topic, caplog: pytest.LogCaptureFixture) -> None:
     reader = topic.reader()
     topic.write(range(3))
