@@ -56,7 +56,7 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
             await _hold(kv, workflows.run_key(call.service, gid), transaction.status, condition)
         has_lost_calls = _record_possible_calls(transaction)
         if _may_have_unknown_work(transaction):
-            transaction.effects = Effects.SOME
+            transaction.effects = Effects.UNEXPECTED
         if has_lost_calls or transaction.effects:
             await kv.write(together([condition, stored.update()]))
     except (encoding.UnknownVersion, Unreadable):

@@ -59,5 +59,5 @@ MODELS: Final[Mapping[str, Model]] = {
 def effects_of(failed: Transaction) -> Effects:
     """Return what is left of the work under the id of a transaction that has failed."""
     if failed.is_stopped or Refusal.parse(failed.rollback_reason).work_may_stand:
-        return Effects.SOME
+        return Effects.UNEXPECTED
     return failed.effects or MODELS[failed.model].effects(failed)

@@ -83,9 +83,19 @@ def effects(transaction: Transaction) -> Effects:
     begun = {step for step in steps if _may_have_had_effect(transaction.call(CallKey(step, "action")))}
     if transaction.restored_unix_s:  # a lost attempt may have begun them, and only their barriers can tell
         if not steps:
-            return Effects.SOME
+            return Effects.UNEXPECTED
         begun.update(steps if transaction.options.concurrent else steps[:1])
-    return Effects.NONE if all(_is_undone(transaction, step) for step in begun) else Effects.SOME
+    standing = [step for step in begun if not _is_undone(transaction, step)]
+    if all(_is_final(transaction, step) for step in standing):
+        return Effects.POSSIBLE if standing else Effects.NONE
+    return Effects.UNEXPECTED
+
+
+def _is_final(transaction: Transaction, step: str) -> bool:
+    """Return whether a step has finished, and has no compensation."""
+    return transaction.call(CallKey(step, "action")).has_run and not transaction.url(
+        CallKey(step, "compensate")
+    )
 
 
 def _is_undone(transaction: Transaction, step: str) -> bool:

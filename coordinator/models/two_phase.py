@@ -51,10 +51,13 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 
 def effects(transaction: Transaction) -> Effects:
-    rollbacks = [transaction.call(key) for key in _rollbacks(transaction).calls.values()]
+    rollbacks = _rollbacks(transaction).calls.values()
     if transaction.restored_unix_s and not rollbacks:  # only a barrier could tell what a lost attempt did
-        return Effects.SOME
-    return Effects.NONE if all(call.has_run for call in rollbacks) else Effects.SOME
+        return Effects.UNEXPECTED
+    unmade = [key for key in rollbacks if not transaction.call(key).has_run]
+    if any(map(transaction.url, unmade)):  # an operator has skipped it
+        return Effects.UNEXPECTED
+    return Effects.POSSIBLE if unmade else Effects.NONE
 
 
 def _timeout_s(transaction: Transaction) -> int:

@@ -51,7 +51,7 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 def effects(transaction: Transaction) -> Effects:
     """Only a journal can show what a workflow has left (`quorumlog._protocol.effects`)."""
-    return Effects.UNKNOWN
+    return Effects.POSSIBLE
 
 
 def _calls(transaction: Transaction) -> Sequence[CallKey]:

@@ -382,7 +382,7 @@ def transaction_from(
         effects=_effects(state),
     )
     if transaction.status is Status.FAILED and not transaction.effects:  # an earlier release has ended it
-        transaction.effects = Effects.NONE if effects_of(transaction) is Effects.NONE else Effects.UNKNOWN
+        transaction.effects = Effects.NONE if effects_of(transaction) is Effects.NONE else Effects.POSSIBLE
     return transaction
 
 

@@ -170,12 +170,16 @@ async def test_what_an_earlier_release_has_ended_is_judged_by_its_calls(steps: s
         assert await may_be_committed(world) is expected
 
 
-@pytest.mark.parametrize(("steps", "expected"), [("undone undone", False), ("final undone", True)])
+@pytest.mark.parametrize(
+    ("steps", "expected", "is_warned"),
+    [("undone undone", False, False), ("final undone", True, False), ("undone final", True, True)],
+    ids=["compensated", "a finished step stands, as its manual said", "an unfinished step may stand"],
+)
 @virtually
-async def test_the_library_of_0_11_0_finds_the_answer_in_the_reason(steps: str, expected: bool) -> None:
+async def test_the_library_of_0_11_0_finds_the_answer_in_the_reason(steps, expected, is_warned) -> None:
     async with World() as world:
-        world.participants.answers["02/action"] = [Result.REFUSED]
-        await world.client.submit(saga_of(steps))
+        world.participants.answers["02/action"] = [Result.TIMEOUT]
+        await world.client.submit(saga_of(steps, timeout_to_fail_s=3))
         await world.finished("g")
         with pytest.raises(AlreadyDecided) as raised:
             await world.client.submit(saga_of(steps))
@@ -183,6 +187,6 @@ async def test_the_library_of_0_11_0_finds_the_answer_in_the_reason(steps: str, 
         json.loads(answer_error(raised.value, Request("POST", "/api/dtmsvr/submit", headers=headers)).body)
         for headers in ({}, {"user-agent": "curl"})
     )
-    assert (new["rollback_reason"], new["may_be_committed"]) == ("it says why", expected)
-    assert RolledBack("g", old["rollback_reason"]).may_be_committed is expected
-    assert (old == new) is not expected
+    assert (new["rollback_reason"], new["may_be_committed"]) == ("Timeout after 3 seconds", expected)
+    assert RolledBack("g", old["rollback_reason"]).may_be_committed is is_warned
+    assert (old == new) is not is_warned

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from quorumlog import OutcomeUnknown, RolledBack, Run, WorkflowNotFound, Workflows
+from quorumlog.http import Reply
 from quorumlog.workflows.journal import Journal
+from tests.library.workflows.clients import connected
 from tests.library.workflows.diary import Diary, refuse
 from tests.library.workflows.world import PATIENCE_S, Process, World, running, virtually
 
@@ -24,7 +28,7 @@ def shop(body):
     flows = Workflows("shop", patience_s=PATIENCE_S)
 
     @flows.workflow
-    async def pack(run: Run, how: str = "waits") -> None:
+    async def pack(run: Run, how: str = "waits", *details: int) -> None:
         await run.step(nothing, undo=None if "leaves work" in how else nothing)
         if "waits" in how:
             await run.sleep(3600)
@@ -68,6 +72,22 @@ async def run_a_saga(may_be_committed: bool) -> None:
     raise error
 
 
+async def await_in_own_step(run: Run, pack) -> None:
+    async def try_to_pack() -> None:
+        with suppress(RolledBack):
+            await pack.run("p", "leaves work, refuses")
+
+    await run.step(try_to_pack, undo=nothing)
+
+
+async def start_and_refuse(run: Run, pack) -> None:
+    async def both() -> None:
+        await pack.start("p")
+        refuse()
+
+    await run.step(both)
+
+
 BODIES = {
     "a step with an undo": (lambda run, _: run.step(nothing, undo=nothing), False),
     "a post with an undo": (lambda run, _: run.post(URL, undo=URL), False),
@@ -87,6 +107,8 @@ BODIES = {
     "a workflow that goes on": (lambda _, pack: pack.start("p"), True),
     "a workflow that is cancelled": (lambda run, pack: start_in_a_step(run, pack, "waits"), False),
     "one that leaves work then": (lambda run, pack: start_in_a_step(run, pack, "leaves work, waits"), True),
+    "an undo cannot cover a child that was rolled back": (await_in_own_step, True),
+    "a step that refuses after a start": (start_and_refuse, True),
     "a saga that is undone": (lambda run, _: run.step(run_a_saga, False), False),
     "a saga that leaves work": (lambda run, _: run.step(run_a_saga, True), True),
 }
@@ -100,6 +122,17 @@ async def test_a_refusal_after(name: str) -> None:
     async with Process(World(), flows):
         assert await may_be_committed(order) is expected
         assert await may_be_committed(order) is expected, "a retry"
+
+
+@virtually
+async def test_the_refusal_of_a_participant_also_speaks_for_earlier_attempts() -> None:
+    async def order(run: Run) -> None:
+        await run.post(URL)
+
+    world = World()
+    world.answers[URL] = [Reply(503, ""), Reply(409, "no")]
+    async with running(world, order) as flow:
+        assert await may_be_committed(flow) is False
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -181,6 +214,7 @@ def unpack(gid: str, *, result: None) -> None:
 
 STARTS = {
     "start": lambda run, pack: run.step(pack.start, "p", undo=pack.cancel),
+    "start with arguments": lambda run, pack: run.step(pack.start, "p", "waits", 3, 4, undo=pack.cancel),
     "own step": start_by_own_step,
     "run": lambda run, pack: run.step(pack.run, "p", undo=unpack),
     "run and cancel": lambda run, pack: run.step(pack.run, "p", undo=pack.cancel),
@@ -241,3 +275,18 @@ async def test_a_mistyped_id_in_the_undo_of_a_finished_step_still_needs_attentio
         await asyncio.sleep(300)
         assert WorkflowNotFound.__name__ in await world.attention("1")
         assert await world.status("q") is None
+
+
+@pytest.mark.parametrize("is_bound", [False, True])
+@virtually
+async def test_the_cancel_of_a_client_gets_the_id_of_its_start(is_bound: bool) -> None:
+    async def body(run: Run, pack) -> None:
+        if is_bound:
+            await run.step(partial(client.start, "pack"), "p", undo=client.cancel)
+        else:
+            await run.step(client.start, "pack", "p", "waits", 3, undo=client.cancel)
+
+    flows, order, _ = shop(body)
+    async with connected(world := World()) as client, Process(world, flows):
+        await may_be_committed(order)
+        assert await world.status("p") == "failed"

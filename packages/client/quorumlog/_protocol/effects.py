@@ -30,10 +30,11 @@ class Effects(StrEnum):
     """What is left after a rollback. Anything but NONE means that work may be committed."""
 
     NONE = "none"
-    UNKNOWN = "unknown"
-    """There is no proof, but no sign of any work either. A step without a compensation may have only read."""
-    SOME = "some"
-    """Work was not compensated, or the cluster has lost track of it."""
+    POSSIBLE = "possible"
+    """A step has finished that the program has given no compensation, or there is no proof either way."""
+    UNEXPECTED = "unexpected"
+    """Work may stand that the program could take for undone: a call was skipped or has no known outcome, or
+    the rollback does not reach an earlier run, or what a restore has lost."""
 
 
 def effects_of_workflow(
@@ -49,14 +50,14 @@ def effects_of_workflow(
         is_restored: Whether it may repeat a workflow that a restore has lost.
     """
     standing = [*_standing(journal)]
-    if run.generation or any(step.type in _WRITES for step in standing):
-        return Effects.SOME
+    if run.generation or any(step.type in _WRITES and step.kind != "done" for step in standing):
+        return Effects.UNEXPECTED
     if is_restored and not _rules_out_lost_work(journal):
-        return Effects.SOME
+        return Effects.UNEXPECTED
     if reported is None:
         reported = any(entry.kind in ("cancel", "child", "request") for entry in journal)
     has_gaps = any(entry.kind in ("converted", "rewound") for entry in journal)
-    return Effects.UNKNOWN if standing or reported or has_gaps else Effects.NONE
+    return Effects.POSSIBLE if standing or reported or has_gaps else Effects.NONE
 
 
 def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
@@ -68,9 +69,13 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
     of_children = {
         entry.id for entry in journal if entry.kind in ("child", "request", "call") and entry.name in children
     }
+    undone = {entry.id for entry in journal if entry.kind == "undone"}
     steps: dict[str, Entry] = {}
     for entry in journal:
-        if entry.kind == "rewound":  # the steps that run again have the same ids
+        if entry.kind == "request" and entry.id and not entry.undo:  # even a step that refuses later
+            if entry.type in ("start", "send") and entry.name not in children and entry.id not in undone:
+                yield entry
+        elif entry.kind == "rewound":  # the steps that run again have the same ids
             yield from (step for step in steps.values() if not step.undo)
         elif entry.kind in _BEGINNINGS or (entry.kind in _FAILURES and _is_doubtful(entry)):
             is_only_a_call = entry.type in _CALLS or entry.origin in ORIGINS_OF_CALLS
@@ -82,7 +87,9 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
 
 
 def _is_doubtful(failure: Entry) -> bool:
-    return bool(failure.unsure or failure.may_be_committed)
+    """Return whether a step may have had an effect. A barrier's refusal also speaks for earlier attempts."""
+    is_settled = failure.kind == "refused" and failure.type in _WRITES
+    return bool(failure.may_be_committed or (failure.unsure and not is_settled))
 
 
 def _rules_out_lost_work(journal: Sequence[Entry]) -> bool:

@@ -80,7 +80,7 @@ class Decision(NamedTuple):
     """With the status `failed`: not everything was compensated."""
     is_rewound: bool = False
     """Whether it ends a rewind."""
-    effects: Effects = Effects.UNKNOWN
+    effects: Effects = Effects.POSSIBLE
     """With the status `failed`: what the rollback has left."""
 
 

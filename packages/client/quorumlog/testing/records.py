@@ -27,7 +27,7 @@ class Record:
     text: str = ""
     """Its result as JSON, or the reason for its rollback."""
     is_stopped: bool = False
-    effects: Effects = Effects.UNKNOWN
+    effects: Effects = Effects.POSSIBLE
     changed_unix_ms: int = 0
     attention: str = ""
     progress: str = "null"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from inspect import ismethod
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -19,9 +20,9 @@ from ..errors import Refused
 from ..http import NO_ANSWER_IN_TIME
 from ..nodes import content_of, message_of
 from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, parameters_of, signature_of
-from .arguments import decode_result, step_result_type, undo_result_type
+from .arguments import decode_result, step_result_type, undo_result_type, workflow_of
 from .execution import Execution
-from .identity import NAMED, identify
+from .identity import NAMED, identify, workflow_method
 from .invocations import Invocation
 from .options import StepOptions
 from .places import transaction
@@ -96,7 +97,7 @@ class Step(NamedTuple):
 
         def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
             barrier = self._barrier(entry, "compensate", action_done=is_done)()
-            kept = invocation.arguments_for(undo)
+            kept = arguments_of_undo(function, undo, invocation.arguments_for(undo))
 
             def named(late_result: str) -> dict[str, Any]:
                 if not wants_result(undo):
@@ -177,6 +178,17 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
     except TypeError as error:
         role = "compensation" if is_undo else "function"
         raise TypeError(f"the {role} {identify(function)[0]} cannot take these arguments: {error}") from None
+
+
+def arguments_of_undo(
+    function: Callable[..., Any], undo: Callable[..., Any], arguments: Sequence[Any]
+) -> Sequence[Any]:
+    """Return those of the step, except that the `cancel` of a workflow's start gets only the id."""
+    if workflow_method(undo) != "cancel" or workflow_method(function) not in ("start", "run"):
+        return arguments
+    if not all(ismethod(getattr(each, "__wrapped__", each)) for each in (function, undo)):
+        return arguments  # a `partial` has bound some of them
+    return arguments[:1] if workflow_of(function) else arguments[1:2]  # a client's first is the workflow
 
 
 def wants_result(undo: Callable[..., object]) -> bool:

@@ -118,7 +118,7 @@ class Children:
         def stands(gid: str, ended: Ended) -> bool:
             if ended.is_missing and not self._has_outcome(gid):  # it was never created
                 return False
-            is_compensated = any(step in undone for step in self._steps.get(gid, ()))
+            is_compensated = ended.succeeded and any(step in undone for step in self._steps.get(gid, ()))
             return ended.may_be_committed is not False and not is_compensated
 
         return any(stands(*each) for each in ends.items()) or any(

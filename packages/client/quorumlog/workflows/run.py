@@ -23,7 +23,7 @@ from .arguments import check_name, decode_result, encode_arguments, encode_progr
 from .attempts import Attempts
 from .branches import Branch
 from .callers import CALLER
-from .calls import Step, check_call, wants_result
+from .calls import Step, arguments_of_undo, check_call, wants_result
 from .digests import Digest, digest_of_call, digest_of_post
 from .execution import DATA_BYTES_MAX, Execution
 from .forks import Fork, Race
@@ -138,7 +138,7 @@ class Run:
         """
         check_call(function, arguments)
         if undo is not None:
-            check_call(undo, arguments, is_undo=True)
+            check_call(undo, arguments_of_undo(function, undo, arguments), is_undo=True)
         digest = digest_of_call(self.id, function, arguments)
         step = self._next_step(timeout_s, retry, name, digest, function)
         return await self._step(*step.of_function(function, arguments, undo), digest, undo)
