@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from quorumlog import Barrier, Refused, SyncRun, SyncWorkflows, aiohttp_participant, outbox
-from quorumlog.outbox.handlers import Handler
+from quorumlog.outbox.consumer.handlers import Handler
 from tests.library.outbox.scripted_broker import account, consume, orders, shares, sizes
 from tests.library.workflows.serving import coordinator_in_thread
 from tests.support.outbox_producer import until

@@ -11,9 +11,10 @@ from random import Random
 from unittest.mock import patch
 
 from quorumlog import outbox
-from quorumlog.outbox import leases, poller
-from quorumlog.outbox.delivery import Delivery
-from quorumlog.outbox.workflows import START_URL, WorkflowRequests
+from quorumlog.outbox.brokers.workflows import START_URL, WorkflowRequests
+from quorumlog.outbox.relay import leases, poller
+from quorumlog.outbox.relay.delivery import Delivery
+from quorumlog.outbox.results import Verdict
 from quorumlog.testing.relay import outbox_clock
 from quorumlog.tls import TlsFiles
 from tests.workflow_simulator.loop import now
@@ -116,7 +117,7 @@ class RelayProcess(ClientProcess):
         if cluster is self.simulation.cluster and not cluster.is_replaced and gid not in history.rewound:
             if "HTTP 4" in result.reason and (is_start or history.records[gid].status == "submitted"):
                 history.fail("rejected", f"{what} gets: {result.reason}")
-            elif result.verdict == "SUCCESS" and not is_start:
+            elif result.verdict is Verdict.SUCCEEDED and not is_start:
                 history.accepted.setdefault((gid, request["name"], int(request["data"])), now())
         await self._meet_fault()
         return result

@@ -12,8 +12,8 @@ from coordinator.workflows.index import Index, Service
 from coordinator.workflows.requests import Workflows
 from quorumlog._protocol import machine
 from quorumlog._protocol.locks import Locks
-from quorumlog.outbox.table import AttemptResult
-from quorumlog.outbox.workflows import WorkflowRequests
+from quorumlog.outbox.brokers.workflows import WorkflowRequests
+from quorumlog.outbox.results import SUCCESS
 from quorumlog.workflows import attempts, execution, signals, suspension, transactional
 from quorumlog.workflows.actions import Actions
 from quorumlog.workflows.attempts import Attempts
@@ -382,7 +382,7 @@ def unanswered_start_dropped():
 
     async def deliver(original, requests, message):
         result = await original(requests, message)
-        return AttemptResult("SUCCESS") if "no definite answer" in result.reason else result
+        return SUCCESS if "no definite answer" in result.reason else result
 
     return _wrapped(WorkflowRequests, "deliver", deliver)
 

@@ -182,7 +182,7 @@ class Barrier:
         self._fingerprint_hash = fingerprint_hash and check_name(
             fingerprints.PARAMETER, fingerprint_hash, fingerprints.HASH_CHARACTERS
         )
-        self._hashes = f"#{fingerprint_hash}" * bool(fingerprint_hash) + f" {digest}" * bool(digest)
+        self._hashes = (f"#{fingerprint_hash}" if fingerprint_hash else "") + (f" {digest}" if digest else "")
         """They share the column `trans_type`, so that existing tables need no migration. The digest comes
         last, since release 0.7.0 takes everything after the space for it."""
         self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))

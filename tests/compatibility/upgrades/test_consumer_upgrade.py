@@ -22,7 +22,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Refused, aiohttp_participant
-from quorumlog.outbox.fairness import FairQueue
+from quorumlog.outbox.relay.fairness import FairQueue
 from tests.library.outbox.account import Account
 from tests.library.outbox.kafka_broker import mock
 from tests.support.outbox_producer import Producer, connect_fast, until

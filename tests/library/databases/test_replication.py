@@ -21,7 +21,7 @@ from quorumlog import Barrier, answer_call, answer_check_back, outbox, reservati
 from quorumlog.databases import use
 from quorumlog.databases.errors import RowExists
 from quorumlog.databases.semi_sync import Status
-from quorumlog.outbox.poller import Poller
+from quorumlog.outbox.relay.poller import Poller
 from quorumlog.responses import answer_reservation
 from tests.library.databases.shop import (
     GID,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore import Store
-from quorumlog.outbox import leases
+from quorumlog.outbox.relay import leases
 from tests.library.outbox.network import Endpoints
 from tests.support.coordinator.real import coordinator_on
 from tests.support.coordinator.serving import SETTINGS, ApiServer

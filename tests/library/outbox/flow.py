@@ -29,7 +29,8 @@ from typing import Any
 from aiohttp import web
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, outbox
-from quorumlog.outbox import leases, poller, rabbitmq_reader
+from quorumlog.outbox.brokers import rabbitmq_reader
+from quorumlog.outbox.relay import leases, poller
 from tests.support.servers import KINDS
 
 _RELAY_STEPS = {"claim": r"SET lease = '\w", "finish": "SET state = 'sent'"}

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog import outbox
-from quorumlog.outbox import leases, scanner
+from quorumlog.outbox.relay import leases, scanner
 from tests.library.outbox.consumer import Consumer
 from tests.support.outbox_producer import Producer, connect_fast, until
 

@@ -13,9 +13,12 @@ from typing import Any
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox import batches, consumer, handlers, leases
-from quorumlog.outbox.batches import Batch
-from quorumlog.outbox.inbox import Record
+from quorumlog.outbox.brokers import Brokers
+from quorumlog.outbox.brokers.interface import Record
+from quorumlog.outbox.consumer import batches, handlers
+from quorumlog.outbox.consumer import loop as consumer
+from quorumlog.outbox.consumer.batches import Batch
+from quorumlog.outbox.relay import leases
 from tests.library.outbox.account import Account
 from tests.support.outbox_producer import connect_fast, until
 
@@ -44,7 +47,7 @@ def record(number: int, what: str = "pay", key: bytes = b"ann", **fields: Any) -
 
 def consuming(account: Account, reader: Reader, topic: str = "orders", **options: Any) -> outbox.Consumer:
     with pytest.MonkeyPatch.context() as patches:
-        patches.setattr(consumer, "KafkaReader", lambda *_: reader)
+        patches.setattr(Brokers, "reader", lambda *_: reader)
         return account.consumer(f"kafka://{topic}", **options)
 
 

@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, create_table, outbox
-from quorumlog.outbox import leases, poller
+from quorumlog.outbox.relay import leases, poller
 
 KEYS = [f"key-{number}" for number in range(4)]
 TOPIC_KEYS = [f"topic-{number}" for number in range(1)]

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from quorumlog import create_table, outbox
-from quorumlog.outbox import leases
 from quorumlog.outbox.command import main
+from quorumlog.outbox.relay import leases
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.kafka_broker import broker, mock
 from tests.support import ROOT

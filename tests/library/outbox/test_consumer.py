@@ -11,8 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog import outbox, outcomes
-from quorumlog.outbox import consumer, scanner
-from quorumlog.outbox.inbox import Record
+from quorumlog.outbox.brokers.interface import Record
+from quorumlog.outbox.consumer import loop as consumer
+from quorumlog.outbox.relay import scanner
 from tests.library.outbox.account import Account
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, record
 from tests.support.outbox_producer import until

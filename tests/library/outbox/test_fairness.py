@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from quorumlog.outbox import fairness, scanner
-from quorumlog.outbox.fairness import Candidate, FairQueue
+from quorumlog.outbox.relay import fairness, scanner
+from quorumlog.outbox.relay.fairness import Candidate, FairQueue
 from tests.library.outbox.network import Endpoints
 from tests.support.outbox_producer import Producer, until
 

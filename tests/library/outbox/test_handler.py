@@ -16,8 +16,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorumlog import Refused, outbox, outcomes
-from quorumlog.outbox import batches, handlers
-from quorumlog.outbox.inbox import Record
+from quorumlog.outbox.brokers.interface import Record
+from quorumlog.outbox.consumer import batches, handlers
 from tests.library.outbox.scripted_broker import (
     Reader,
     account,

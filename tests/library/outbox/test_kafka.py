@@ -13,8 +13,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox.kafka import Kafka
-from quorumlog.outbox.kafka_reader import KafkaReader
+from quorumlog.outbox.brokers.kafka import Kafka
+from quorumlog.outbox.brokers.kafka_reader import KafkaReader
+from quorumlog.outbox.results import Verdict
 from quorumlog.outbox.table import Message
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.kafka_broker import QUIET, broker, kafka, mock, read
@@ -62,7 +63,7 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
 async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     producer: Producer, mock: MockKafka, monkeypatch: pytest.MonkeyPatch, error: str | None
 ) -> None:
-    monkeypatch.setattr("quorumlog.outbox.kafka._ONE_BY_ONE_S", 0.0)
+    monkeypatch.setattr("quorumlog.outbox.brokers.kafka._ONE_BY_ONE_S", 0.0)
     deliver = AsyncMock(wraps=Kafka.deliver_in_order)
     monkeypatch.setattr(Kafka, "deliver_in_order", lambda *arguments: deliver(*arguments))
     producer.add("kafka://orders", range(300), key="k")
@@ -94,7 +95,7 @@ async def test_a_timeout_fails_only_the_messages_that_have_not_arrived(mock: Moc
     mock.fail(PRODUCE, kafka.KafkaError.NO_ERROR)
     mock.fail(PRODUCE, kafka.KafkaError.NOT_ENOUGH_REPLICAS, times=1_000)
     results = await transport.deliver_in_order(first._replace(successors=(second,)))
-    assert [each.verdict for each in results] == ["SUCCESS", ""]
+    assert [each.verdict for each in results] == [Verdict.SUCCEEDED, Verdict.FAILED]
 
 
 async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,7 +125,7 @@ async def test_records_that_wait_share_one_poll_that_slows_down(monkeypatch: pyt
     monkeypatch.setattr(kafka, "Producer", lambda *_, **__: Silent())
     transport = Kafka("unused", timeout_s=10)
     results = await asyncio.gather(*(transport.deliver(RECORD) for _ in range(50)))
-    assert {result.verdict for result in results} == {"SUCCESS"}
+    assert {result.verdict for result in results} == {Verdict.SUCCEEDED}
     assert len(polled) == 20
     assert polled[-1] - polled[-2] > 0.09
 
@@ -177,7 +178,7 @@ async def test_a_broker_that_gives_no_producer_id(mock: MockKafka) -> None:
     transport = Kafka(
         {"bootstrap.servers": mock.address, "enable.idempotence": "false"} | QUIET, timeout_s=60
     )
-    assert (await transport.deliver(RECORD)).verdict == "SUCCESS"
+    assert (await transport.deliver(RECORD)).verdict is Verdict.SUCCEEDED
 
 
 @pytest.mark.parametrize(

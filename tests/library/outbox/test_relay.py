@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox import leases
+from quorumlog.outbox.relay import leases
 from tests.library.outbox.competing_relays import deliver_with_four_relays
 from tests.library.outbox.consumer import Consumer
 from tests.support import ROOT

@@ -10,34 +10,35 @@ import pytest
 
 from quorumlog import outbox
 from quorumlog.databases import transact, use
-from quorumlog.outbox import leases, poller, scanner
-from quorumlog.outbox.leases import next_state
-from quorumlog.outbox.table import AttemptResult, Message
+from quorumlog.outbox.relay import leases, poller, scanner
+from quorumlog.outbox.relay.leases import next_state
+from quorumlog.outbox.results import SUCCESS, AttemptResult, Verdict, failed
+from quorumlog.outbox.table import Message
 from quorumlog.testing.relay import outbox_clock
 from tests.support.outbox_producer import Producer
 
 URL = "http://127.0.0.1:8081/do"
-NOT_SENT = AttemptResult("", was_sent=False)
+NOT_SENT = failed("", was_sent=False)
 
 
 @pytest.mark.parametrize(
     ("state", "is_reversible", "failures", "may_have_arrived", "outcome", "expected"),
     [
-        ("waiting", False, 0, 0, AttemptResult("SUCCESS"), "sent"),
-        ("waiting", False, 99, 0, AttemptResult("FAILURE"), "waiting"),
-        ("waiting", False, 99, 0, AttemptResult(""), "waiting"),
-        ("waiting", True, 0, 0, AttemptResult("SUCCESS"), "sent"),
-        ("waiting", True, 0, 0, AttemptResult("FAILURE"), "reversing"),
-        ("waiting", True, 9, 0, AttemptResult("ONGOING"), "waiting"),
-        ("waiting", True, 1, 0, AttemptResult(""), "waiting"),
-        ("waiting", True, 2, 0, AttemptResult(""), "asking"),
+        ("waiting", False, 0, 0, SUCCESS, "sent"),
+        ("waiting", False, 99, 0, AttemptResult(Verdict.REFUSED), "waiting"),
+        ("waiting", False, 99, 0, failed(""), "waiting"),
+        ("waiting", True, 0, 0, SUCCESS, "sent"),
+        ("waiting", True, 0, 0, AttemptResult(Verdict.REFUSED), "reversing"),
+        ("waiting", True, 9, 0, AttemptResult(Verdict.DEFERRED), "waiting"),
+        ("waiting", True, 1, 0, failed(""), "waiting"),
+        ("waiting", True, 2, 0, failed(""), "asking"),
         ("waiting", True, 2, 0, NOT_SENT, "reversing"),
         ("waiting", True, 2, 1, NOT_SENT, "asking"),
-        ("asking", True, 0, 1, AttemptResult("SUCCESS"), "sent"),
-        ("asking", True, 0, 1, AttemptResult("FAILURE"), "reversing"),
-        ("asking", True, 99, 1, AttemptResult(""), "asking"),
-        ("reversing", True, 0, 1, AttemptResult("SUCCESS"), "reversed"),
-        ("reversing", True, 99, 1, AttemptResult("FAILURE"), "reversing"),
+        ("asking", True, 0, 1, SUCCESS, "sent"),
+        ("asking", True, 0, 1, AttemptResult(Verdict.REFUSED), "reversing"),
+        ("asking", True, 99, 1, failed(""), "asking"),
+        ("reversing", True, 0, 1, SUCCESS, "reversed"),
+        ("reversing", True, 99, 1, AttemptResult(Verdict.REFUSED), "reversing"),
         ("reversing", True, 99, 0, NOT_SENT, "reversing"),
     ],
 )
@@ -134,7 +135,7 @@ def test_a_message_that_has_failed_for_days_is_still_retried(producer: Producer)
     """Its backoff must not overflow: that would stop the relay from recording any result."""
     producer.add(URL, [1])
     [message] = claim_some(producer)
-    old, result = message._replace(failures=2_000), AttemptResult("", "no answer")
+    old, result = message._replace(failures=2_000), failed("no answer")
     use(producer.connect, lambda db: transact(db, lambda db: leases.record_results(db, [(old, result)], 0)))
     assert [stuck.failures for stuck in producer.status().stuck] == [2_001]
 

@@ -7,12 +7,7 @@ from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact
 from ..databases import AsyncSource, Database, Source
-from .table import (
-    KEEP_S,
-    now_ms,
-    run_transaction,
-    shown_url,
-)
+from .table import KEEP_S, now_ms, run_transaction, shown_url
 
 STUCK_MAX: Final = 100
 """Stuck messages in one status report."""
@@ -72,11 +67,9 @@ def status(connection: Source) -> Status | Awaitable[Status]:
             "SELECT COUNT(*), MIN(created_unix_ms) FROM quorumlog_outbox WHERE is_open = 1"
         )
         # SQLite stores any bytes as text, and its driver would fail the whole query for one damaged row.
-        texts = (
-            "CAST(message_key AS BLOB), CAST(url AS BLOB), CAST(check_back AS BLOB)"
-            if await _is_utf8_sqlite(database)
-            else "message_key, url, check_back"
-        )
+        texts = "message_key, url, check_back"
+        if database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]:
+            texts = "CAST(message_key AS BLOB), CAST(url AS BLOB), CAST(check_back AS BLOB)"
         stuck = await database.select(
             f"SELECT id, {texts}, state, failures, reason,"  # noqa: S608 - names
             " (SELECT COUNT(*) FROM quorumlog_outbox later WHERE later.message_key = stuck.message_key"
@@ -84,12 +77,7 @@ def status(connection: Source) -> Status | Awaitable[Status]:
             " FROM quorumlog_outbox stuck WHERE is_open = 1 AND reason <> '' ORDER BY number LIMIT ?",
             STUCK_MAX,
         )
-        rows = [_stuck(*map(_readable, row)) for row in stuck]
-        return Status(
-            waiting,
-            max(0, now_ms() - oldest) / 1000 if waiting else 0.0,
-            [row._replace(key="") if row.key == row.id else row for row in rows],
-        )
+        return Status(waiting, max(0, now_ms() - oldest) / 1000 if waiting else 0.0, list(map(_stuck, stuck)))
 
     return run_transaction(connection, look)
 
@@ -155,13 +143,9 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
     return run_transaction(connection, abandon)
 
 
-async def _is_utf8_sqlite(database: Database) -> bool:
-    return database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]
-
-
-def _stuck(
-    message_id: str, key: str, url: str, check_back: str, state: str, failures: int, reason: str, behind: int
-) -> Stuck:
+def _stuck(row: tuple[Any, ...]) -> Stuck:
+    message_id, key, url, check_back, state, failures, reason, behind = map(_readable, row)
+    key = "" if key == message_id else key
     return Stuck(message_id, key, shown_url(url, check_back), state, failures, redact(reason), behind)
 
 

@@ -21,7 +21,7 @@ from ..databases import Source, load_source
 from ..databases.sources import import_object
 from .admin import drop, retry, status
 from .consumer import Consumer
-from .handlers import CONCURRENCY
+from .consumer.handlers import CONCURRENCY
 from .queries import MessageInfo, find
 from .relay import Relay
 from .table import FAILURES_MAX

@@ -6,9 +6,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from ..databases import Database, Source, use
+from ..databases.base import Result
 from ..databases.scopes import like_a_request
 from ..io import DaemonThread, LoopIo
-from .table import Result
 
 
 def use_like_a_request(connect: Source, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:

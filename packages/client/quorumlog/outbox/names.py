@@ -14,6 +14,8 @@ from urllib.parse import quote, unquote
 
 CONSUMER_SCHEME: Final = "consumer://"
 """The URL of a received message begins with this."""
+UNREADABLE_URL: Final = "unreadable://"
+"""The URL of a received record that cannot be delivered."""
 
 _CHARACTERS_MAX: Final = 128
 """The size of the columns."""

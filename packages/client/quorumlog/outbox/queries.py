@@ -9,9 +9,10 @@ from .._protocol.redaction import redact
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, transact, use
 from ..outcomes import PAGE_MAX
+from .metadata import Metadata
 from .names import CONSUMER_SCHEME, check_consumer, with_consumer, without_consumer
 from .reversals import UNKNOWN
-from .table import ASKING, REVERSING, after_in_key, metadata_in, shown_url
+from .table import ASKING, REVERSING, after_in_key, shown_url
 
 _PROCESSING_URLS: Final = ("http://", "https://", "topic://", CONSUMER_SCHEME)
 """Destinations that respond when the work is done. The others respond when they have stored the message."""
@@ -164,8 +165,8 @@ async def _select(database: Database, condition: str, *values: str | int, hint: 
 
 
 def _info(row: _Row) -> MessageInfo:
-    metadata = metadata_in(row.check_back)
-    consumer = metadata.get("consumer", "")
+    metadata = Metadata.parse(row.check_back)
+    consumer = metadata.consumer
     key = "" if row.message_key == row.id else row.message_key
     state, attempts, cause, reason = row.state, row.failures, "", row.reason
     if state == "sent":
@@ -174,10 +175,9 @@ def _info(row: _Row) -> MessageInfo:
     elif state in (ASKING, REVERSING, "reversed"):
         attempts = 1  # `failures` now counts check-backs or compensations
         if state != ASKING:
-            cause = metadata.get("cause", UNKNOWN)
-            reason = metadata.get("reason", "")
+            cause, reason = metadata.cause or UNKNOWN, metadata.reason
     url = shown_url(row.url, row.check_back)
     return MessageInfo(
         *(row.number, row.id, without_consumer(key) if consumer else key, consumer, url),
-        *(state, int(metadata.get("attempts", attempts)), cause, redact(reason), row.created_unix_ms / 1000),
+        *(state, metadata.attempts or attempts, cause, redact(reason), row.created_unix_ms / 1000),
     )

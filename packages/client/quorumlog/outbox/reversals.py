@@ -8,8 +8,9 @@ from urllib.parse import parse_qsl, urlencode
 
 from ..barrier import check_name, parameter
 from ..databases import AsyncSource, Database, join
+from .metadata import Metadata
 from .names import without_consumer
-from .table import KEEP_S, in_ascii, now_ms, printable, with_metadata
+from .table import KEEP_S, in_ascii, now_ms, printable
 
 REFUSED: Final = "refused"
 FAILED: Final = "failed"
@@ -79,36 +80,31 @@ class Reversal(NamedTuple):
         for number, url, check_back, failures in rows:
             if not url.startswith(("kafka://", "rabbitmq://")):
                 continue
-            metadata = reversal_metadata(self.cause, self.reason, failures + 1)
+            metadata = Metadata(cause=self.cause, reason=printable(self.reason), attempts=failures + 1)
             # The row is still pending if the relay has missed the broker's acknowledgement.
             await database.execute(
                 "UPDATE quorumlog_outbox SET state = 'reversed', check_back = ?, reason = ?, lease = '',"
                 " due_unix_ms = CASE WHEN is_open = 0 THEN due_unix_ms ELSE ? END, is_open = 0"
                 " WHERE number = ?",
-                with_metadata(check_back, metadata),
+                metadata.added_to(check_back),
                 in_ascii(describe(metadata)),  # fits any encoding. `find` reads the text in the metadata
                 now_ms() + int(KEEP_S * 1000),
                 number,
             )
 
 
-def reversal_metadata(cause: str, reason: str, attempts: int) -> dict[str, str]:
-    """Return the metadata of a message whose delivery is given up."""
-    return {"cause": cause, "reason": printable(reason), "attempts": str(attempts)}
-
-
-def reversal_headers(metadata: Mapping[str, str]) -> dict[str, str]:
+def reversal_headers(metadata: Metadata) -> dict[str, str]:
     """Return the header that `Reversal` reads. It leaves out the last error, which may be any HTML."""
-    if "cause" not in metadata:
+    if not metadata.cause:
         return {}
-    reason = metadata.get("reason", "").encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
-    if metadata["cause"] == FAILED:
-        reason = f"gave up after attempt {metadata['attempts']}"
-    return {_HEADER: urlencode({"cause": metadata["cause"], "reason": reason})}
+    reason = metadata.reason.encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
+    if metadata.cause == FAILED:
+        reason = f"gave up after attempt {metadata.attempts}"
+    return {_HEADER: urlencode({"cause": metadata.cause, "reason": reason})}
 
 
-def describe(metadata: Mapping[str, str]) -> str:
+def describe(metadata: Metadata) -> str:
     """Return why a message is reversed, for the log and the column `reason`."""
-    if metadata.get("cause", UNKNOWN) == UNKNOWN:
+    if metadata.cause in ("", UNKNOWN):
         return "the cause is unknown"
-    return f"{metadata['cause']}: {metadata.get('reason', '')}".removesuffix(": ")
+    return f"{metadata.cause}: {metadata.reason}".removesuffix(": ")

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar, overload
-from urllib.parse import parse_qsl, urlencode
+from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact_url
-from .._protocol.trace_context import TraceContext, read_trace, trace_fields
+from .._protocol.trace_context import TraceContext, read_trace
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
+from ..databases.base import Result
 from ..databases.statements import insert_rows
 from ..http import split_url
 from ..tables.creation import create
@@ -19,9 +18,8 @@ from ..tables.definitions import OUTBOX
 from ..tracing import current_trace
 from ..transactions import new_gid, to_payload
 from .destinations import BROKERS, check_size, check_url
+from .metadata import Metadata
 from .names import CONSUMER_SCHEME
-
-Result = TypeVar("Result")
 
 FAILURES_MAX: Final = 10
 """With their backoff, these attempts take about ten minutes."""
@@ -35,11 +33,6 @@ REVERSING: Final = "reversing"
 FINAL_STATES: Final = ("sent", "reversed", "dropped")
 
 REASON_CHARACTERS_MAX: Final = 300
-
-_METADATA: Final = "#trace:"
-"""The metadata of a message, such as its trace context and why it is reversed, is a URL fragment at the end
-of its column `check_back`, which may otherwise be empty. So existing tables need no migration. Older relays
-never write that column, and ignore the fields that they do not know."""
 
 
 class Message(NamedTuple):
@@ -74,7 +67,7 @@ class Message(NamedTuple):
     @property
     def is_reversible(self) -> bool:
         """Whether it may be given up. That is fixed when it is stored, since it selects the barrier's row."""
-        return bool(self.reverse_url) or "reversible" in self.metadata
+        return bool(self.reverse_url) or self.metadata.reversible
 
     @property
     def branch(self) -> tuple[str, str]:
@@ -86,27 +79,16 @@ class Message(NamedTuple):
         return self.check_back.partition("#")[0]
 
     @property
-    def metadata(self) -> Mapping[str, str]:
-        return metadata_in(self.check_back)
+    def metadata(self) -> Metadata:
+        return Metadata.parse(self.check_back)
 
     @property
     def trace(self) -> TraceContext | None:
         """The trace context in which it was added."""
-        return read_trace(self.metadata)
+        return read_trace(self.metadata._asdict())
 
 
 MESSAGE_COLUMNS: Final = ", ".join(Message._fields[:-1])
-
-
-class AttemptResult(NamedTuple):
-    """The result of one attempt to deliver, check back or compensate."""
-
-    verdict: str
-    """SUCCESS, FAILURE (refused), ONGOING, or anything else for an unknown result (`answers.verdict`)."""
-    reason: str = ""
-    was_sent: bool = True
-    refusal: str = ""
-    """The consumer's own text, if it has refused."""
 
 
 @overload
@@ -207,7 +189,7 @@ def store(
         "message_key": message_key,
         "url": url,
         "payload": content,
-        "check_back": with_metadata(check_back, trace_fields(current_trace())),
+        "check_back": trace_metadata(current_trace()).added_to(check_back),
         "reverse_url": reverse,
         "failures_max": failures_max,
     }
@@ -272,27 +254,13 @@ def check_options(url: str, reverse: str, check_back: str, failures_max: int) ->
         raise ValueError("failures_max must be at least 1")
 
 
-def metadata_in(check_back: str) -> Mapping[str, str]:
-    """Return the metadata in a value of the column `check_back`."""
-    _, found, fields = check_back.rpartition(_METADATA)
-    return _parse_metadata(fields) if found else {}
-
-
-@lru_cache(maxsize=64)  # most messages have the same
-def _parse_metadata(fields: str) -> Mapping[str, str]:
-    return dict(parse_qsl(fields))
-
-
-def with_metadata(check_back: str, fields: Mapping[str, str]) -> str:
-    """Return a value of the column `check_back`, with these fields added to its metadata."""
-    if not fields:
-        return check_back
-    return check_back.partition(_METADATA)[0] + _METADATA + urlencode({**metadata_in(check_back), **fields})
+def trace_metadata(trace: TraceContext | None) -> Metadata:
+    return Metadata(traceparent=trace.traceparent, tracestate=trace.tracestate) if trace else Metadata()
 
 
 def shown_url(url: str, check_back: str) -> str:
     """Return the URL that queries show, given these columns: for a received message, its participant's."""
-    return redact_url(metadata_in(check_back).get("url", url) if url.startswith(CONSUMER_SCHEME) else url)
+    return redact_url((Metadata.parse(check_back).url or url) if url.startswith(CONSUMER_SCHEME) else url)
 
 
 def printable(reason: str) -> str:

@@ -25,12 +25,14 @@ from ..databases import Database, Source, transact, use
 from ..errors import Rejected
 from ..http import Reply
 from ..io import LoopIo
-from ..outbox import poller, scanner, table
-from ..outbox.calls import Calls
-from ..outbox.credentials import Credentials
+from ..outbox import table
+from ..outbox.brokers.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL, WorkflowRequests
 from ..outbox.destinations import BROKERS
-from ..outbox.table import AttemptResult, Message
-from ..outbox.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL, WorkflowRequests
+from ..outbox.relay import poller, scanner
+from ..outbox.relay.calls import Calls
+from ..outbox.relay.credentials import Credentials
+from ..outbox.results import SUCCESS, AttemptResult, Verdict, failed
+from ..outbox.table import Message
 from ..tls import TlsFiles
 from ..workflows.signals import Gone
 from .faults import Event
@@ -127,14 +129,14 @@ class SimulatedRelay:
         name, injector = _name_of(message), self._simulation.injector
         self._reach(Event(f"the relay has claimed {name}", "", is_relay=True))
         result = await self._deliver(message)
-        if result.verdict != "SUCCESS":
+        if result.verdict is not Verdict.SUCCEEDED:
             self._failures[message.id] += 1
             injector.trace.append(f"    {name} stays in the outbox: {result.reason}")
             return result
         try:
             self._reach(Event(f"the relay has delivered {name}", "", is_relay=True, is_finished=True))
         except ConnectionError as error:
-            return AttemptResult("", str(error))
+            return failed(str(error))
         return result
 
     def _reach(self, event: Event) -> None:
@@ -147,7 +149,7 @@ class SimulatedRelay:
     async def _deliver(self, message: Message) -> AttemptResult:
         scheme = message.url.partition("://")[0]
         if scheme in BROKERS:
-            return AttemptResult("SUCCESS")
+            return SUCCESS
         return await (self._workflows if scheme == "workflow" else self._calls).deliver(message)
 
     # --- the network ----------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Starts workflows, and sends them messages, in a transaction of the caller's own database.
 
-Each request becomes a row of the outbox, which a relay delivers (`outbox/workflows.py`). Its key is the
+Each request becomes a row of the outbox, which a relay delivers (`outbox/brokers/`). Its key is the
 workflow id, so a message never overtakes its start. What the coordinator would always reject is refused here,
 while the caller can still roll back.
 """
@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Mapping
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, overload
 
 from ..databases import AsyncSource
+from ..outbox.brokers.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL
 from ..outbox.table import store
-from ..outbox.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL
 from .arguments import check_name, function_of
 from .execution import DATA_BYTES_MAX
 from .service_client import Call, check_gid, message_fields

@@ -17,7 +17,8 @@ import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorumlog import outbox
-from quorumlog.outbox import consumer, rabbitmq_reader
+from quorumlog.outbox.brokers import rabbitmq_reader
+from quorumlog.outbox.consumer import loop as consumer
 from tests.library.outbox.account import Account
 from tests.library.outbox.brokers import Broker, aio_pika, broker, declare, on_each_broker
 from tests.library.outbox.kafka_broker import kafka, mock

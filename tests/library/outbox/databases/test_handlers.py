@@ -12,7 +12,9 @@ import pytest
 
 from quorumlog import Refused
 from quorumlog.databases import base
-from quorumlog.outbox import consumer, handlers, leases
+from quorumlog.outbox.consumer import handlers
+from quorumlog.outbox.consumer import loop as consumer
+from quorumlog.outbox.relay import leases
 from tests.library.databases.shop import SOURCES, close, sql
 from tests.library.outbox.account import Account
 from tests.library.outbox.scripted_broker import Reader, consume, consuming, orders, shares, sizes

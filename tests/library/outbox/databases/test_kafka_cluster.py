@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from quorumlog.outbox.kafka_reader import KafkaReader
+from quorumlog.outbox.brokers.kafka_reader import KafkaReader
 from tests.support.outbox_producer import Producer, largest_payload, until
 from tests.support.servers.kafka import Kafka
 

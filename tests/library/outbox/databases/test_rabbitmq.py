@@ -11,8 +11,8 @@ from uuid import uuid4
 import pytest
 
 from quorumlog._protocol.trace_context import TraceContext
-from quorumlog.outbox import leases
-from quorumlog.outbox.rabbitmq import RabbitMq
+from quorumlog.outbox.brokers.rabbitmq import RabbitMq
+from quorumlog.outbox.relay import leases
 from quorumlog.tracing import resume_trace
 from tests.library.outbox.network import Endpoints, Proxy
 from tests.support.outbox_producer import Producer, largest_payload, until

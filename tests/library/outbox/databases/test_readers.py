@@ -10,10 +10,10 @@ from uuid import uuid4
 
 import pytest
 
-from quorumlog.outbox import kafka_reader
-from quorumlog.outbox.inbox import Record
-from quorumlog.outbox.kafka_reader import KafkaReader
-from quorumlog.outbox.rabbitmq_reader import RabbitMqReader
+from quorumlog.outbox.brokers import kafka_reader
+from quorumlog.outbox.brokers.interface import Record
+from quorumlog.outbox.brokers.kafka_reader import KafkaReader
+from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
 from tests.library.outbox.brokers import Broker, aio_pika, broker
 from tests.library.outbox.kafka_broker import kafka
 from tests.support.servers.kafka import Kafka

@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
-from ..io import DaemonThread
-from .destinations import KAFKA_ID_HEADER
-from .inbox import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
+from ...io import DaemonThread
+from ..destinations import KAFKA_ID_HEADER
+from ..throttled_log import ThrottledLog
+from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
 from .kafka import client_settings, logger
 from .kafka_log import ConsumerLog
-from .throttled_log import ThrottledLog
 
 _POLL_S: Final = 0.05
 """The pause after an empty poll. A poll that waits would block the event loop, or all greenlets of gevent."""

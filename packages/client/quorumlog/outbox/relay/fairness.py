@@ -20,7 +20,7 @@ from collections.abc import Callable
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
-from .destinations import BROKERS, PAYLOAD_BYTES_MAX
+from ..destinations import BROKERS, PAYLOAD_BYTES_MAX
 
 DELIVERIES_MAX: Final = (256, 64, 32, 8)
 """Concurrent deliveries of one relay: in all, and per host, endpoint and URL. Each may hold a file

@@ -16,9 +16,11 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from .._protocol.trace_context import trace_fields
-from .destinations import EXCHANGE, RABBITMQ_KEY_HEADER, exchange_and_key
-from .table import AttemptResult, Message
+from ..._protocol.trace_context import trace_fields
+from ..destinations import EXCHANGE, RABBITMQ_KEY_HEADER, exchange_and_key
+from ..results import SUCCESS, AttemptResult, failed
+from ..table import Message
+from .interface import Transport
 
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
 CLOSE_S_MAX: Final = 1.0
@@ -37,7 +39,7 @@ class _Refused(Exception):
         """Whether no queue got it. Otherwise the exchange is missing or forbidden."""
 
 
-class RabbitMq:
+class RabbitMq(Transport):
     """The transport for `rabbitmq://`. It needs aio-pika."""
 
     def __init__(self, url: str | None, timeout_s: float) -> None:
@@ -59,13 +61,13 @@ class RabbitMq:
             async with asyncio.timeout(self._timeout_s):
                 await connection.send(message)
         except _Refused as refusal:
-            return AttemptResult("", f"{message.url}: {refusal}")
+            return failed(f"{message.url}: {refusal}")
         except TimeoutError:
             if await connection.is_blocked():  # a new connection would be blocked, too
-                return AttemptResult("", f"{message.url}: the broker blocks publishers: see its alarms")
+                return failed(f"{message.url}: the broker blocks publishers: see its alarms")
             self._retire(connection)
-            return AttemptResult("", f"{message.url}: no confirmation from the broker in time")
-        return AttemptResult("SUCCESS")
+            return failed(f"{message.url}: no confirmation from the broker in time")
+        return SUCCESS
 
     def _retire(self, connection: _Connection) -> None:
         """Use a connection for no further message, and close it in the background."""

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from .._protocol.starts import WITH_FINGERPRINT
-from ..errors import TransactionError
-from ..initiator import nodes_at
-from ..io import LoopIo
-from ..nodes import content_of, message_of
-from ..tls import TlsFiles
-from .table import AttemptResult, Message
+from ..._protocol.starts import WITH_FINGERPRINT
+from ...errors import TransactionError
+from ...initiator import nodes_at
+from ...io import LoopIo
+from ...nodes import content_of, message_of
+from ...tls import TlsFiles
+from ..results import SUCCESS, AttemptResult, failed
+from ..table import Message
+from .interface import Transport
 
 START_URL: Final = "workflow://start"
 START_WITH_FINGERPRINT_URL: Final = f"workflow://{WITH_FINGERPRINT}"
@@ -27,7 +29,7 @@ _PATHS: Final = {
 }
 
 
-class WorkflowRequests:
+class WorkflowRequests(Transport):
     """The transport for `workflow://`."""
 
     def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
@@ -39,13 +41,13 @@ class WorkflowRequests:
     async def deliver(self, message: Message) -> AttemptResult:
         """Send the request, which is idempotent. It is delivered once it is stored as the ack policy asks."""
         if message.url not in _PATHS:
-            return AttemptResult("", f"{message.url}: this relay does not know the request. Upgrade it")
+            return failed(f"{message.url}: this relay does not know the request. Upgrade it")
         try:
             reply = await self._nodes.post_native(_PATHS[message.url], message.payload, trace=message.trace)
         except TransactionError as error:
-            return AttemptResult("", f"{message.url}: {error}")
+            return failed(f"{message.url}: {error}")
         if reply.status != 200:
-            return AttemptResult("", f"{message.url}: HTTP {reply.status}: {message_of(reply)}")
+            return failed(f"{message.url}: HTTP {reply.status}: {message_of(reply)}")
         if not isinstance(content_of(reply), dict):
-            return AttemptResult("", f"{message.url}: the response does not come from a coordinator")
-        return AttemptResult("SUCCESS")
+            return failed(f"{message.url}: the response does not come from a coordinator")
+        return SUCCESS

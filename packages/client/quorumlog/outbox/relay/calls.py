@@ -5,25 +5,28 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from .._protocol.answers import verdict
-from .._protocol.headers import merged
-from .._protocol.redaction import redact, redact_url, secrets_of
-from .._protocol.signing import signature_headers
-from .._protocol.trace_context import with_trace
-from ..http import HttpClient
-from ..io import LoopIo
-from ..nodes import message_of
+from ..._protocol.answers import verdict
+from ..._protocol.headers import merged
+from ..._protocol.redaction import redact, redact_url, secrets_of
+from ..._protocol.signing import signature_headers
+from ..._protocol.trace_context import with_trace
+from ...http import HttpClient
+from ...io import LoopIo
+from ...nodes import message_of
+from ..brokers.interface import Transport
+from ..results import SUCCESS, AttemptResult, Verdict, failed
+from ..reversals import describe, reversal_headers
+from ..table import ASKING, REVERSING, Message
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
-from .reversals import describe, reversal_headers
-from .table import ASKING, REVERSING, AttemptResult, Message
 
 _JSON: Final = {"Content-Type": "application/json"}
+_VERDICTS: Final = {"SUCCESS": Verdict.SUCCEEDED, "FAILURE": Verdict.REFUSED, "ONGOING": Verdict.DEFERRED}
 
 logger = logging.getLogger("quorumlog.outbox")
 
 
-class Calls:
+class Calls(Transport):
     """The transport for `http://` and `https://`. It also makes check-backs and calls compensations."""
 
     def __init__(self, timeout_s: float, credentials: Credentials) -> None:
@@ -38,9 +41,7 @@ class Calls:
         method, url, branch_id, op = _call(message)
         if not url:
             missing = "check_back" if message.state == ASKING else "reverse"
-            return AttemptResult(
-                "", f"it needs `{missing}`, which its consumer no longer has", was_sent=False
-            )
+            return failed(f"it needs `{missing}`, which its consumer no longer has", was_sent=False)
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
         body = "" if method == "GET" else message.payload
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
@@ -55,13 +56,13 @@ class Calls:
             headers=merged(merged(_JSON, headers), signature),
             body=body,
         )
-        result = verdict(reply.status, reply.text)
-        if result == "SUCCESS" and message.state == REVERSING:
+        result = _VERDICTS.get(verdict(reply.status, reply.text), Verdict.FAILED)
+        if result is Verdict.SUCCEEDED and message.state == REVERSING:
             reason = describe(message.metadata)
             logger.info("message %s was reversed: %s", message.id, reason)
             return AttemptResult(result, reason)
-        if result == "SUCCESS":
-            return AttemptResult(result)
+        if result is Verdict.SUCCEEDED:
+            return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
         text = redact(message_of(reply), secrets_of(self._credentials.headers_for(url), [url]))
         return AttemptResult(result, f"{redact_url(url)}: {status}{text}", reply.was_sent, refusal=text)

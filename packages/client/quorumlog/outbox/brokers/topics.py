@@ -6,14 +6,16 @@ a key in order.
 
 from __future__ import annotations
 
-from ..errors import TransactionError, Unavailable
-from ..initiator import Coordinator
-from ..tls import TlsFiles
-from .destinations import TopicMessage
-from .table import AttemptResult, Message
+from ...errors import TransactionError, Unavailable
+from ...initiator import Coordinator
+from ...tls import TlsFiles
+from ..destinations import TopicMessage
+from ..results import SUCCESS, AttemptResult, failed
+from ..table import Message
+from .interface import Transport
 
 
-class Topics:
+class Topics(Transport):
     """The transport for `topic://`."""
 
     def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
@@ -27,5 +29,5 @@ class Topics:
         try:
             await self._coordinator.run(TopicMessage(message.id, message.url, message.payload))
         except TransactionError as error:
-            return AttemptResult("", str(error), was_sent=not isinstance(error, Unavailable))
-        return AttemptResult("SUCCESS")
+            return failed(str(error), was_sent=not isinstance(error, Unavailable))
+        return SUCCESS

@@ -1,17 +1,7 @@
 """One poll of the table: record the results of attempts, find due messages, and claim those that may start.
 
-A pending message passes through these states in a relay:
-
-    state      in the table                         in the relay's memory   a crash leaves
-    ---------  -----------------------------------  ----------------------  ----------------------------------
-    due        its due time has passed              nothing                 the same
-    candidate  the same                             it waits in the queue   a due message
-    claimed    a lease, whose end is its due time   it holds a slot         a lease, which expires
-    attempted  the same                             its result              the same, and later a duplicate
-    recorded   finished, or due after its backoff   nothing                 the same
-
-A candidate is only a hint. The claim succeeds if the row still has the due time that was read, and every
-claim and result changes that time. So any number of relays can hold the same candidate, and one gets it.
+A candidate in the queue is only a hint. The claim succeeds if the row still has the due time that was read,
+and every claim and result changes that time. So of the relays that hold the same candidate, one gets it.
 
 A message that takes less than a slot may bring its successors along: the next messages of its key. They need
 no lease, since no other relay looks behind a pending message.
@@ -29,12 +19,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from ..databases import Database, transact
-from ..databases.errors import RowExists
+from ...databases import Database, transact
+from ...databases.base import Result
+from ...databases.errors import RowExists
+from ..results import AttemptResult, Verdict
+from ..table import Message, in_ascii
 from . import leases
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue
 from .scanner import Receiver, Scanner
-from .table import AttemptResult, Message, Result, in_ascii
 
 LEASE_MARGIN_S: Final = 20.0
 """How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
@@ -136,7 +128,7 @@ class Poller:
         unfinished_keys = {
             message.message_key: message.number
             for message, result in self._results
-            if message.message_key != message.id or result.verdict != "SUCCESS"
+            if message.message_key != message.id or result.verdict is not Verdict.SUCCEEDED
         }
         await self._scanner.find_oldest(database, "number", list(unfinished_keys.values()))
         await self._scanner.find_oldest(database, "id", self._new_ids)
@@ -147,7 +139,7 @@ class Poller:
         self, database: Database, results: list[tuple[Message, AttemptResult]], *, escapes: bool
     ) -> None:
         if escapes:
-            results = [(message, _in_ascii(result)) for message, result in results]
+            results = [(message, each._replace(reason=in_ascii(each.reason))) for message, each in results]
         await leases.record_results(database, results, self._keep_s)
 
     async def _record_alone(self, database: Database, message: Message, result: AttemptResult) -> None:
@@ -206,10 +198,6 @@ async def _transact(database: Database, body: Callable[[Database], Awaitable[Res
             raise ValueError("a constraint or trigger refuses the change") from error
 
     return await transact(database, bounded)
-
-
-def _in_ascii(result: AttemptResult) -> AttemptResult:
-    return result._replace(reason=in_ascii(result.reason))
 
 
 def _log_row(number: int, problem: str, error: Exception) -> None:

@@ -7,25 +7,25 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from .._protocol.backoff import backoff_s
-from ..databases import Database
-from ..databases.statements import listed
-from .fairness import Candidate
-from .reversals import FAILED, REFUSED, reversal_metadata
-from .table import (
+from ..._protocol.backoff import backoff_s
+from ...databases import Database
+from ...databases.statements import listed
+from ..metadata import Metadata
+from ..results import AttemptResult, Verdict
+from ..reversals import FAILED, REFUSED
+from ..table import (
     ASKING,
     FINAL_STATES,
     MESSAGE_COLUMNS,
     REVERSING,
     WAITING,
-    AttemptResult,
     Message,
     after_in_key,
     now_ms,
     payload_bytes,
     printable,
-    with_metadata,
 )
+from .fairness import Candidate
 
 BACKOFF_S_MAX: Final = 300.0
 REMOVE_ROWS: Final = 500
@@ -84,16 +84,16 @@ async def postpone(database: Database, candidate: Candidate, reason: str, delay_
 
 
 def next_state(message: Message, result: AttemptResult) -> str:
-    """Return the state of a message after an attempt. The package's docstring has the state table."""
+    """Return the state of a message after an attempt. design/outbox.md has the table of states."""
     if message.state == ASKING:
-        return {"SUCCESS": "sent", "FAILURE": REVERSING}.get(result.verdict, ASKING)
-    if result.verdict == "SUCCESS":
+        return {Verdict.SUCCEEDED: "sent", Verdict.REFUSED: REVERSING}.get(result.verdict, ASKING)
+    if result.verdict is Verdict.SUCCEEDED:
         return "reversed" if message.state == REVERSING else "sent"
     if message.state == REVERSING and message.failures + 1 >= message.failures_max:
-        return "dropped" if "tombstone" in message.metadata else REVERSING  # it has no payload to reverse
-    if message.state == REVERSING or not message.is_reversible or result.verdict == "ONGOING":
+        return "dropped" if message.metadata.tombstone else REVERSING  # it has no payload to reverse
+    if message.state == REVERSING or not message.is_reversible or result.verdict is Verdict.DEFERRED:
         return message.state
-    if result.verdict == "FAILURE":
+    if result.verdict is Verdict.REFUSED:
         return REVERSING
     if message.failures + 1 < message.failures_max:
         return WAITING
@@ -137,11 +137,12 @@ def _record(message: Message, result: AttemptResult, now: int, keep_s: float) ->
         return _Record(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000))
     failures, delay_s, check_back = 0, 0.0, None
     if state == message.state:
-        failures = message.failures + (result.verdict != "ONGOING")
+        failures = message.failures if result.verdict is Verdict.DEFERRED else message.failures + 1
         delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
     elif message.state == WAITING:  # the next attempts overwrite `failures` and `reason`
-        cause, text = (REFUSED, result.refusal) if result.verdict == "FAILURE" else (FAILED, result.reason)
-        check_back = with_metadata(message.check_back, reversal_metadata(cause, text, message.failures + 1))
+        cause, text = (REFUSED, result.refusal) if result.verdict is Verdict.REFUSED else (FAILED, reason)
+        why = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
+        check_back = why.added_to(message.check_back)
     return _Record(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
 
 
@@ -154,9 +155,9 @@ async def remove_expired(database: Database) -> int:
         REMOVE_ROWS,
     )
     numbers = [number for (number,) in rows]
-    # MySQL might scan the table for a list, and lock every row.
-    for some in [[number] for number in numbers] if database.is_mysql else filter(None, [numbers]):
-        await database.execute(f"DELETE FROM quorumlog_outbox WHERE number IN ({listed(some)})")  # noqa: S608
+    step = 1 if database.is_mysql else REMOVE_ROWS  # MySQL might scan the table for a list, and lock it all
+    for some in (listed(numbers[start : start + step]) for start in range(0, len(numbers), step)):
+        await database.execute(f"DELETE FROM quorumlog_outbox WHERE number IN ({some})")  # noqa: S608
     return len(rows)
 
 

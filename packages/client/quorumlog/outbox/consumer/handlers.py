@@ -21,13 +21,14 @@ from itertools import takewhile
 from math import ceil
 from typing import Any, Final
 
-from .. import io
-from ..databases import Database, Source, use
-from .attempts import SUCCESS, Function, Series
+from ... import io
+from ...databases import Database, Source, use
+from ..connections import use_like_a_request
+from ..relay.fairness import DELIVERIES_MAX, SLOT
+from ..results import SUCCESS, AttemptResult, deferred
+from ..table import Message
+from .attempts import Function, Series
 from .batches import MESSAGES_MAX, Batch
-from .connections import use_like_a_request
-from .fairness import DELIVERIES_MAX, SLOT
-from .table import AttemptResult, Message
 
 CONCURRENCY: Final = DELIVERIES_MAX[-1]
 """The default. A participant gets as many calls at once."""
@@ -125,9 +126,9 @@ class Handler:
     def _put_off(self, message: Message) -> AttemptResult:
         """Return the result for a message that cannot be attempted now."""
         if message.id in self._overdue:
-            return AttemptResult("ONGOING", "an earlier call of the function has still not returned")
+            return deferred("an earlier call of the function has still not returned")
         overdue = f"{len(self._overdue)} of {self._concurrency} calls of the function are overdue"
-        return AttemptResult("ONGOING", f"no thread was free for {WAIT_S_MAX:g} s: {overdue}")
+        return deferred(f"no thread was free for {WAIT_S_MAX:g} s: {overdue}")
 
     def _stop_sharing(self, reason: str) -> None:
         if self._shares and reason:

@@ -23,13 +23,14 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-from ..barrier_batches import Call, SharedBarrier
-from ..databases import Database, transact
-from ..databases.drivers import has_failed
-from ..databases.outages import causes
-from ..errors import Refused
-from .attempts import SUCCESS, Function, Outcome, Use, result_of
-from .table import AttemptResult, Message
+from ...barrier_batches import Call, SharedBarrier
+from ...databases import Database, transact
+from ...databases.drivers import has_failed
+from ...databases.outages import causes
+from ...errors import Refused
+from ..results import SUCCESS, AttemptResult
+from ..table import Message
+from .attempts import Function, Outcome, Use, result_of
 
 MESSAGES_MAX: Final = 60
 """Each takes a savepoint, and a transaction with more than 64 slows down all sessions of PostgreSQL."""

@@ -10,20 +10,22 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final, Self
 
-from .._protocol.redaction import redact
-from .._protocol.signing import Secrets
-from ..databases import Source, check_source
-from ..io import DaemonThread
-from ..loops import start_loop
-from ..tls import ClientTls, File, TlsFiles
-from .connections import use_database
+from ..._protocol.redaction import redact
+from ..._protocol.signing import Secrets
+from ...databases import Source, check_source
+from ...io import DaemonThread
+from ...loops import start_loop
+from ...tls import ClientTls, File, TlsFiles
+from ..brokers import Brokers
+from ..connections import use_database
+from ..results import AttemptResult, Verdict
+from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message
+from ..throttled_log import ThrottledLog
 from .credentials import Credentials, Headers
-from .delivery import Brokers, Delivery
+from .delivery import Delivery
 from .leases import next_state
 from .poller import Poller
 from .scanner import Receiver
-from .table import ASKING, KEEP_S, REVERSING, WAITING, AttemptResult, Message
-from .throttled_log import ThrottledLog
 
 STOP_MARGIN_S: Final = 5.0
 """How much longer than an attempt a stopping relay waits, so that it can record the last results."""
@@ -216,9 +218,8 @@ class Relay:
     def _log_failure(self, message: Message, result: AttemptResult) -> None:
         """Warn of a failed attempt. An answer that leads to a reversal is no failure."""
         state = next_state(message, result)
-        if result.verdict == "SUCCESS" or (
-            result.verdict == "FAILURE" and message.state != state == REVERSING
-        ):
+        begins_reversal = state == REVERSING and message.state != REVERSING
+        if result.verdict is Verdict.SUCCEEDED or (result.verdict is Verdict.REFUSED and begins_reversal):
             return
         subject = tuple(message.url.split("/")[:3]), message.state, state, result.verdict
         self._log.warn(subject, f"message %s {_AFTER_FAILURE[state]}: %s", message.id, result.reason)

@@ -20,10 +20,12 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from .._protocol.redaction import redact
-from .._protocol.trace_context import trace_fields
-from .destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER, kafka_batch_bytes
-from .table import AttemptResult, Message
+from ..._protocol.redaction import redact
+from ..._protocol.trace_context import trace_fields
+from ..destinations import KAFKA_BATCH_BYTES_MAX, KAFKA_ID_HEADER, kafka_batch_bytes
+from ..results import SUCCESS, AttemptResult, failed
+from ..table import Message
+from .interface import Transport
 
 VARIABLE: Final = "QUORUMLOG_KAFKA"
 _POLL_S_MIN: Final = 0.005
@@ -50,7 +52,7 @@ logger = logging.getLogger("quorumlog.outbox.kafka")
 logger.addFilter(lambda record: "gapless.guarantee is experimental" not in record.getMessage())
 
 
-class Kafka:
+class Kafka(Transport):
     """The transport for `kafka://`. It needs confluent-kafka."""
 
     def __init__(self, settings: str | Mapping[str, Any] | None, timeout_s: float) -> None:
@@ -84,7 +86,7 @@ class Kafka:
         """Send a message and its successors, and return the results up to the first failure."""
         from confluent_kafka import KafkaError
 
-        if not self._may_send_several(first.url):
+        if not first.successors or not self._may_send_several(first.url):
             return [await self.deliver(first)]
         producer = self._producer(first.url, client_settings(self._settings, {}, _GAPLESS))
         errors = await producer.send([first, *first.successors], self._timeout_s)
@@ -179,10 +181,10 @@ class _Producer:
 
         if error is None:
             self.last_error = ""
-            return AttemptResult("SUCCESS")
+            return SUCCESS
         is_vague = error.code() == KafkaError._MSG_TIMED_OUT and self.last_error
         detail = f". Last error: {redact(self.last_error)}" if is_vague else ""
-        return AttemptResult("", f"{message.url}: {error.str()}{detail}")
+        return failed(f"{message.url}: {error.str()}{detail}")
 
     def abandon(self) -> None:
         """Send nothing more. The records that wait get an error."""

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
-from .._protocol.headers import check_headers
-from .._protocol.signing import Secrets, configured_keys
-from ..http import split_url
+from ..._protocol.headers import check_headers
+from ..._protocol.signing import Secrets, configured_keys
+from ...http import split_url
 
 VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
 

@@ -14,8 +14,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
-from .destinations import RABBITMQ_KEY_HEADER, exchange_and_key
-from .inbox import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
+from ..destinations import RABBITMQ_KEY_HEADER, exchange_and_key
+from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
 from .rabbitmq import CLOSE_S_MAX, broker_url
 
 LOCK_SUFFIX: Final = ".quorumlog-lock"

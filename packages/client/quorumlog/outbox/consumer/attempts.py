@@ -17,22 +17,21 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from .._protocol.redaction import redact
-from ..barrier import Barrier
-from ..databases import Database, WrongUse
-from ..databases.outages import is_outage
-from ..errors import Refused
-from ..responses import _parse, _payload_type
-from ..tracing import resume_trace
-from ..values import signature_of
+from ..._protocol.redaction import redact
+from ...barrier import Barrier
+from ...databases import Database, WrongUse
+from ...databases.outages import is_outage
+from ...errors import Refused
+from ...responses import _parse, _payload_type
+from ...tracing import resume_trace
+from ...values import signature_of
+from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
+from ..table import ASKING, REASON_CHARACTERS_MAX, Message
+from ..throttled_log import ThrottledLog
 from .inbox import received
-from .table import ASKING, REASON_CHARACTERS_MAX, AttemptResult, Message
-from .throttled_log import ThrottledLog
 
 SERIES_S_MAX: Final = 0.25
 """After this time a series begins no further message, and leaves its thread to another key."""
-
-SUCCESS: Final = AttemptResult("SUCCESS")
 
 Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 """Runs a coroutine function on a new connection from the service's source, as a request would."""
@@ -102,9 +101,9 @@ class Series:
         results = self._results.copy()
         if problem and len(results) < len(self._messages) and self._messages[len(results)] is self.current:
             if self._is_called:
-                results.append(AttemptResult("", problem))
+                results.append(failed(problem))
             else:
-                results.append(AttemptResult("ONGOING", "the database has not begun its transaction in time"))
+                results.append(deferred("the database has not begun its transaction in time"))
         return [Outcome(results)]
 
     async def _attempt(self, database: Database) -> AttemptResult:
@@ -115,7 +114,7 @@ class Series:
             if message.state != ASKING:
                 await barrier.call_on(database, partial(self._call, message))
             elif not await barrier.was_committed_on(database):
-                return AttemptResult("FAILURE", "it was not processed")
+                return AttemptResult(Verdict.REFUSED, "it was not processed")
         except Exception as error:
             # A mistake in the program's use of its database is no reason to give a message up either.
             is_excused = not self._is_called or isinstance(error, WrongUse) or is_outage(database, error)
@@ -131,11 +130,11 @@ def result_of(error: Exception, *, counts: bool = True) -> AttemptResult:
     """Return the result of an attempt that has raised an exception: a refusal, or else a failure."""
     if isinstance(error, Refused):
         text = redact(str(error))[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
-        return AttemptResult("FAILURE", f"refused: {text}", refusal=text)
+        return AttemptResult(Verdict.REFUSED, f"refused: {text}", refusal=text)
     place = traceback.extract_tb(error.__traceback__, limit=-1)[0]
     first_line = redact(str(error).partition("\n")[0])  # drivers quote values in the others
     reason = f"{type(error).__name__}: {first_line} ({PurePath(place.filename).name}:{place.lineno})"
-    return AttemptResult("" if counts else "ONGOING", reason)
+    return failed(reason) if counts else deferred(reason)
 
 
 async def _discard(answer: Awaitable[Any]) -> None:

@@ -5,15 +5,7 @@ delivers it uses those that it has then. A relay of release 0.10.0 or earlier ca
 nor reverse it. The rows that such a release has stored have HTTP URLs. A function gets those too. A
 consumer with a URL calls the stored ones, which alone tell the sources of one name apart.
 
-Each row is inserted together with the barrier row of `process_once`, which discards duplicates. A reader
-always continues with the oldest record that is not acknowledged. So the rows of a key are inserted in the
-broker's order, even if two readers hold the same records after a rebalance: one waits for the other's commit.
-
-    the consumer crashes                     what is left
-    ---------------------------------------  ------------------------------------------------------
-    before it has committed a batch          the records, which the broker delivers again
-    before it has acknowledged the batch     the rows, and records that are discarded as duplicates
-    later                                    the rows, which wait for any process of that name
+Each row is inserted together with the barrier row of `process_once`, which discards duplicates.
 
 A record that cannot be delivered is stored too, in base64, and is never due. Like any stuck message, it is
 listed with its reason, and blocks only its key.
@@ -28,21 +20,15 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
 
-from .._protocol.trace_context import read_trace, trace_fields
-from ..barrier_batches import check_barrier, record_received
-from ..databases import Database
-from ..transactions import new_gid
-from .destinations import PAYLOAD_BYTES_MAX
-from .leases import check_table
-from .names import CONSUMER_SCHEME, as_name, consumer_url, with_consumer, without_consumer
-from .table import AttemptResult, Message, insert, with_metadata
-
-UNREADABLE_URL: Final = "unreadable://"
-"""The URL of a record that cannot be delivered."""
-
-BATCH_RECORDS_MAX: Final = 100
-BATCH_BYTES_MAX: Final = 4 << 20
-"""A batch ends at either limit. It is one transaction, for which other writers of SQLite have to wait."""
+from ..._protocol.trace_context import read_trace
+from ...barrier_batches import check_barrier, record_received
+from ...databases import Database
+from ...transactions import new_gid
+from ..brokers.interface import Record
+from ..destinations import PAYLOAD_BYTES_MAX
+from ..names import CONSUMER_SCHEME, UNREADABLE_URL, as_name, consumer_url, with_consumer, without_consumer
+from ..relay.leases import check_table
+from ..table import Message, insert, trace_metadata
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
 """Such rows share a statement. Larger ones could exceed MySQL's `max_allowed_packet` together."""
@@ -52,17 +38,6 @@ _NEVER_UNIX_MS: Final = 1 << 52
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
 Columns: TypeAlias = dict[str, str | int]
-
-
-class Record(NamedTuple):
-    """A message as a broker delivers it. Any producer may have sent it, so its fields may hold any bytes."""
-
-    id: bytes
-    key: bytes
-    body: bytes
-    headers: Mapping[str, object]
-    problem: str = ""
-    """Why the reader could not decode all of it, so that it must not be delivered."""
 
 
 class ReceivedMessage(NamedTuple):
@@ -104,7 +79,7 @@ class Inbox(NamedTuple):
     def entry(self, record: Record) -> Entry:
         """Return the rows for a record. There are several only for one that is too large for a statement."""
         message_id = record.id or new_gid().encode()
-        metadata = {"consumer": self.name, **trace_fields(read_trace(record.headers))}
+        metadata = trace_metadata(read_trace(record.headers))._replace(consumer=self.name)
         row: Columns = {
             "id": with_consumer(message_id, self.name),
             "message_key": with_consumer(record.key or message_id, self.name),
@@ -114,30 +89,17 @@ class Inbox(NamedTuple):
             "may_have_arrived": int(not self.url),  # asking a function's barrier costs nothing
         }
         try:
-            check_back = with_metadata("", metadata | self._details(record, row))
+            details = metadata._replace(
+                reversible=bool(self.reverse), tombstone=not record.body, url=self.url
+            )
+            check_back = details._replace(received="" if self.url else _as_received(record, row)).added_to("")
             if len(check_back) > _METADATA_BYTES_MAX:
                 raise ValueError(f"its headers need over {_METADATA_BYTES_MAX} bytes")
             return Entry(as_name(message_id), [row | {"check_back": check_back, "payload": _payload(record)}])
         except ValueError as problem:
             text = f"the message cannot be delivered: {problem}"
-            row["check_back"] = with_metadata("", metadata)
+            row["check_back"] = metadata._replace(problem=text).added_to("")
             return Entry(as_name(message_id), _unreadable(row, record.body, text), text)
-
-    def _details(self, record: Record, row: Columns) -> dict[str, str]:
-        """Return the metadata that only some messages have. Headers are kept only for a function."""
-        details = {"reversible": "1" * bool(self.reverse), "tombstone": "1" * (not record.body)}
-        details["url"] = self.url  # only for `shown_url`
-        if not self.url:
-            fields: dict[str, object] = {
-                "headers": {name: _text(each) for name, each in record.headers.items()}
-            }
-            for name, column, value in (("id", "id", record.id), ("key", "message_key", record.key)):
-                if value and without_consumer(str(row[column])).encode() != value:  # it is long, or binary
-                    fields[name] = _text(value)
-            if record.key == record.id:  # the row looks like one without a key
-                fields["key"] = _text(record.key)
-            details["received"] = json.dumps(fields) * (len(fields) > 1 or bool(record.headers))
-        return {name: value for name, value in details.items() if value}
 
     def with_settings(self, message: Message) -> Message:
         """Return a message of this consumer with its present settings. Those that it lacks stay as stored."""
@@ -170,25 +132,27 @@ class Inbox(NamedTuple):
                 await insert(database, statement)
 
 
+def _as_received(record: Record, row: Columns) -> str:
+    """Return what a function gets with a message and its row does not tell, as JSON; "" if nothing."""
+    fields: dict[str, object] = {}
+    for name, column, value in (("id", "id", record.id), ("key", "message_key", record.key)):
+        if value and without_consumer(str(row[column])).encode() != value:  # it is long, or binary
+            fields[name] = _text(value)
+    if record.key == record.id:  # the row looks like one without a key
+        fields["key"] = _text(record.key)
+    headers = {name: _text(each) for name, each in record.headers.items()}
+    return json.dumps({"headers": headers, **fields}) if headers or fields else ""
+
+
 def received(message: Message) -> ReceivedMessage:
     """Return what the broker has delivered beside the payload."""
     key = "" if message.message_key == message.id else without_consumer(message.message_key)
     fields = {"id": without_consumer(message.id), "key": key, "headers": {}}
-    return ReceivedMessage(**fields | json.loads(message.metadata.get("received", "{}")))
+    return ReceivedMessage(**fields | json.loads(message.metadata.received or "{}"))
 
 
 def _text(value: object) -> str:
     return value.decode(errors="surrogateescape") if isinstance(value, bytes | bytearray) else str(value)
-
-
-class Unreadable:
-    """The transport for `unreadable://`. It runs only after an operator's `retry`, and repeats the reason."""
-
-    async def close(self) -> None:
-        pass
-
-    async def deliver(self, message: Message) -> AttemptResult:
-        return AttemptResult("", message.metadata["problem"], was_sent=False)
 
 
 def _payload(record: Record) -> str:
@@ -212,11 +176,7 @@ def _payload(record: Record) -> str:
 
 def _unreadable(row: Columns, body: bytes, problem: str) -> list[Columns]:
     """Return rows that keep the body for an operator. They share an id, so `drop` abandons them together."""
-    row = row | {
-        "url": UNREADABLE_URL,
-        "check_back": with_metadata(str(row["check_back"]), {"problem": problem}),
-        "due_unix_ms": _NEVER_UNIX_MS,
-    }
+    row = row | {"url": UNREADABLE_URL, "due_unix_ms": _NEVER_UNIX_MS}
     first, *others = (
         row | {"payload": b64encode(body[start : start + PAYLOAD_BYTES_MAX]).decode()}
         for start in range(0, len(body) or 1, PAYLOAD_BYTES_MAX)

@@ -23,13 +23,12 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from ..databases import Database
-from ..databases.statements import listed, markers
+from ...databases import Database
+from ...databases.statements import listed, markers
+from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
+from ..table import now_ms, payload_bytes
+from ..throttled_log import ThrottledLog
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue, Route
-from .inbox import UNREADABLE_URL
-from .names import CONSUMER_SCHEME, consumer_of, consumer_url
-from .table import now_ms, payload_bytes
-from .throttled_log import ThrottledLog
 
 PAUSE_S_MIN: Final = 0.04
 """The pause after a new message. It grows with the time since then, up to the poll interval."""
@@ -143,7 +142,7 @@ class Scanner:
 
     def _hurry(self, route: Route | None) -> None:
         """Sweep without pauses until every row has been read once more."""
-        self._urgent[route] = self._round + (self._cursor is not None)
+        self._urgent[route] = self._round if self._cursor is None else self._round + 1
 
     async def _sweep(self, database: Database) -> None:
         after = [] if self._cursor is None else [self._cursor]
@@ -155,7 +154,8 @@ class Scanner:
         self._offer(_first_of_each_key(rows))
         self._cursor = rows[-1].number if len(rows) == PAGE_ROWS else None
         self._is_one_page = not after and self._cursor is None
-        self._round += self._cursor is None
+        if self._cursor is None:
+            self._round += 1
         self._queue.starved -= {route for route, last in self._urgent.items() if last < self._round}
         self._urgent = {
             route: last

@@ -6,28 +6,27 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import count
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from .._protocol.backoff import backoff_s
-from .._protocol.redaction import redact
-from ..databases import Database, Source, transact
-from ..http import split_url
-from ..io import DaemonThread
-from .connections import use_database
-from .delivery import Delivery
-from .destinations import check_url
+from ..._protocol.backoff import backoff_s
+from ..._protocol.redaction import redact
+from ...databases import Database, Source, transact
+from ...http import split_url
+from ...io import DaemonThread
+from ..brokers.interface import Record
+from ..connections import use_database
+from ..destinations import check_url
+from ..names import UNREADABLE_URL, check_consumer, consumer_of
+from ..relay import Relay
+from ..relay.delivery import Delivery
+from ..relay.poller import Poller
+from ..relay.scanner import PAGE_ROWS, Receiver
+from ..results import AttemptResult
+from ..table import FAILURES_MAX, REVERSING, Message, check_options, printable
 from .handlers import Handler
-from .inbox import UNREADABLE_URL, Inbox, Record
-from .kafka_reader import KafkaReader
-from .names import check_consumer, consumer_of
-from .poller import Poller
-from .rabbitmq_reader import RabbitMqReader
-from .relay import Relay
-from .scanner import PAGE_ROWS, Receiver
-from .table import FAILURES_MAX, REVERSING, AttemptResult, Message, check_options, printable
+from .inbox import Inbox
 
 RETRY_S_MAX: Final = 10.0
 """The longest backoff after a failure of the broker or the database."""
@@ -39,18 +38,6 @@ LINGER_DELIVERIES_MIN: Final = 4
 in one commit. A poll costs as much as a delivery, and competes with the participant for the same database."""
 
 logger = logging.getLogger("quorumlog.outbox")
-
-
-class Reader(Protocol):
-    """Reads a topic or a queue. After any error, the consumer unsubscribes and subscribes again."""
-
-    def subscribe(self) -> AbstractAsyncContextManager[None]: ...
-
-    async def read(self) -> list[Record]:
-        """Wait for the next records, and return a batch of them."""
-
-    async def acknowledge(self) -> None:
-        """Tell the broker that the last batch is stored."""
 
 
 class Consumer(Relay):
@@ -131,19 +118,11 @@ class Consumer(Relay):
             self._receiver = Receiver(check_consumer(name), source, self._handler.cost)
         self._inbox = Inbox(name, source, url, reverse, check_back, failures_max)
         self._takes_tombstones = bool(url) if tombstones is None else tombstones
-        self._reader = self._new_reader(source, id_header)
+        self._reader = self._brokers.reader(source, name, id_header, self._timeout_s)
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
         """One id for each key of which messages were stored since the last poll. A scan finds any others."""
         self._last_problem = ""
         """The last failure of the broker or the database, so that it is logged only once."""
-
-    def _new_reader(self, source: str, id_header: str) -> Reader:
-        if not source.startswith(("kafka://", "rabbitmq://")):
-            raise ValueError("a consumer reads from kafka://TOPIC or rabbitmq://QUEUE")
-        check_url(source)
-        if source.startswith("kafka://"):
-            return KafkaReader(self._brokers.kafka, source, self._inbox.name, id_header)
-        return RabbitMqReader(self._brokers.rabbitmq, source, self._timeout_s, id_header)
 
     async def run(self, stopped: asyncio.Event) -> None:
         """Consume and deliver messages until the event `stopped` is set, and finish the deliveries in flight.

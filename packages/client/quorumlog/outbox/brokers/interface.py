@@ -1,0 +1,53 @@
+"""What a broker implements: a `Transport` for the relay and, if a consumer can read it, a `Reader`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Final, NamedTuple, Protocol
+
+from ..results import AttemptResult
+from ..table import Message
+
+BATCH_RECORDS_MAX: Final = 100
+BATCH_BYTES_MAX: Final = 4 << 20
+"""A read ends at either limit. It is stored in one transaction, for which other writers of SQLite wait."""
+
+
+class Transport(ABC):
+    """Delivers the messages of one URL scheme."""
+
+    @abstractmethod
+    async def deliver(self, message: Message) -> AttemptResult:
+        """Make one attempt. It has succeeded only if the destination can no longer lose the message."""
+
+    async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
+        """Attempt a message and any of its successors, and return the results up to the first failure."""
+        return [await self.deliver(first)]
+
+    async def close(self) -> None:  # noqa: B027 - some hold nothing
+        """Close its connections."""
+
+
+class Record(NamedTuple):
+    """A message as a broker delivers it. Any producer may have sent it, so its fields may hold any bytes."""
+
+    id: bytes
+    key: bytes
+    body: bytes
+    headers: Mapping[str, object]
+    problem: str = ""
+    """Why the reader could not decode all of it, so that it must not be delivered."""
+
+
+class Reader(Protocol):
+    """Reads a topic or a queue. After any error, the consumer unsubscribes and subscribes again."""
+
+    def subscribe(self) -> AbstractAsyncContextManager[None]: ...
+
+    async def read(self) -> list[Record]:
+        """Wait for the next records, and return a batch of them."""
+
+    async def acknowledge(self) -> None:
+        """Tell the broker that the last batch is stored."""

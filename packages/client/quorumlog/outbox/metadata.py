@@ -1,0 +1,47 @@
+"""The fields of a message that have no column of their own.
+
+They are a URL fragment at the end of the column `check_back`, which may otherwise be empty. So existing
+tables need no migration. Older relays keep the fields that they do not know.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl, urlencode
+
+_MARK: Final = "#trace:"
+
+
+class Metadata(NamedTuple):
+    """A field that has its default is not stored. design/outbox.md says who writes and reads each."""
+
+    consumer: str = ""
+    traceparent: str = ""
+    tracestate: str = ""
+    reversible: bool = False
+    tombstone: bool = False
+    url: str = ""
+    received: str = ""
+    problem: str = ""
+    cause: str = ""
+    reason: str = ""
+    attempts: int = 0
+
+    @staticmethod
+    @lru_cache(maxsize=64)  # most messages have the same
+    def parse(check_back: str) -> Metadata:
+        """Return the metadata in a value of the column."""
+        stored, defaults = _fields_in(check_back), Metadata._field_defaults
+        return Metadata(**{name: type(defaults[name])(stored[name]) for name in stored.keys() & defaults})
+
+    def added_to(self, check_back: str) -> str:
+        """Return a value of the column that has these fields, and its other ones."""
+        own = {name: 1 if value is True else value for name, value in self._asdict().items() if value}
+        fields = _fields_in(check_back) | own
+        return check_back.partition(_MARK)[0] + _MARK + urlencode(fields) if fields else check_back
+
+
+def _fields_in(check_back: str) -> dict[str, Any]:
+    _, found, fields = check_back.rpartition(_MARK)
+    return dict(parse_qsl(fields)) if found else {}
