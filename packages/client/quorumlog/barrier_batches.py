@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Collection, Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from .barrier import FIRST_CALL, REFUSED, UNFINISHED, Barrier
 from .databases import Database
@@ -16,8 +16,6 @@ from .databases.statements import insert_rows, markers
 from .outcomes import STORED
 from .tables.definitions import BARRIER
 from .transactions import new_gid
-
-_BY_KEY: Final = "gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?"
 
 
 class Call(NamedTuple):
@@ -54,7 +52,7 @@ class SharedBarrier:
     async def end(self, database: Database) -> None:
         """Replace the marker with the rows of the outcomes."""
         await insert_rows(database, BARRIER.name, self._rows)
-        await database.execute(f"DELETE FROM dtm_barrier WHERE {_BY_KEY}", *self._marker)  # noqa: S608
+        await delete(database, [self._marker])
 
     async def end_if_committed(self, database: Database, culprit: Call) -> bool:
         """After the transaction has failed, return whether the work of `culprit` had committed it.
@@ -81,6 +79,37 @@ async def record_received(database: Database, message_ids: Iterable[str], consum
     new = [call for call in calls if call not in known]
     await insert_rows(database, BARRIER.name, [_row(call, STORED, call.op) for call in new])
     return {call.gid for call in new}
+
+
+async def find_old(database: Database, after: str, age_s: float, limit: int) -> tuple[list[Call], str]:
+    """Read a page of the rows whose gid is above `after`, since the table has no index on their age.
+
+    Returns the calls of messages that are older than `age_s`, and `after` for the next page: "" at the end.
+    """
+    rows = await database.select(
+        "SELECT gid, branch_id, op, barrier_id, trans_type, created_unix_s FROM dtm_barrier"
+        " WHERE gid > ? ORDER BY gid LIMIT ?",
+        *(after, limit),
+    )
+    before = time.time() - age_s - 1  # the column has whole seconds
+    old = [Call(*key) for *key, kind, created in rows if kind in ("msg", STORED) and created <= before]
+    gids = list(dict.fromkeys(gid for gid, *_ in rows))
+    complete = gids[:-1] or gids  # the last one may have further rows
+    return old, complete[-1] if len(rows) == limit else ""
+
+
+async def delete(database: Database, calls: Iterable[Call]) -> None:
+    """Delete the rows of calls. MySQL gets one statement for each, or it might scan and lock the table."""
+    alike: dict[tuple[str, ...], list[str]] = {}
+    for gid, *rest in calls:
+        alike.setdefault(tuple(rest), []).append(gid)
+    for rest_of_key, gids in alike.items():
+        for some in [[gid] for gid in gids] if database.is_mysql else [gids]:
+            await database.execute(
+                f"DELETE FROM dtm_barrier WHERE gid IN ({markers(some)})"  # noqa: S608 - markers
+                " AND branch_id = ? AND op = ? AND barrier_id = ?",
+                *(*some, *rest_of_key),
+            )
 
 
 async def _recorded(database: Database, calls: Collection[Call]) -> set[Call]:

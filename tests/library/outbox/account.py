@@ -45,7 +45,8 @@ class Account(Producer):
         if reverses and not function:
             urls["check_back"] = f"{self.url}/was_paid"
         options = {"connect": self.connect} | self.defaults | urls | options
-        return outbox.Consumer(source=source, url=function or f"{self.url}/pay", **options)
+        options |= {"function": function} if function else {"url": f"{self.url}/pay"}
+        return outbox.Consumer(source=source, **options)
 
     @asynccontextmanager
     async def serve(self, port: int = 0) -> AsyncIterator[Account]:

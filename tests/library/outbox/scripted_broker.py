@@ -28,6 +28,7 @@ class Reader:
 
     def __init__(self, *records: Record) -> None:
         self.pending = list(records)
+        self.problem = ""
 
     def subscribe(self) -> Any:
         return nullcontext()

@@ -57,6 +57,21 @@ async def test_what_waits_and_what_people_decide(
     assert (shown["waiting"], shown["stuck"][0]["id"]) == (2, poison)
     assert [run(decide, "a_service:connect", poison) for decide in ("retry", "drop", "drop")] == [0, 0, 1]
     assert capsys.readouterr().err == f"quorumlog outbox drop: no pending message: {poison}\n"
+    assert run("retry", "a_service:connect", poison) == 1
+    assert "add --dropped" in capsys.readouterr().err
+    assert run("retry", "a_service:connect", poison, "--dropped") == 0
+    assert producer.status().waiting == 2
+
+
+def test_a_payload_is_shown_only_on_request(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:
+    producer.store(["http://a"], id="m1", payload='{"name":\n"a  b\x7f"}')
+    for options in ([], ["--json"]):
+        assert run("show", "a_service:connect", "m1", *options) == 0
+        assert "name" not in capsys.readouterr().out
+    assert run("show", "a_service:connect", "m1", "--payload") == 0
+    assert capsys.readouterr().out.splitlines()[2] == '  {"name": "a  b "}'
+    assert run("show", "a_service:connect", "m1", "--payload", "--json") == 0
+    assert json.loads(json.loads(capsys.readouterr().out)["messages"][0]["payload"]) == {"name": "a  b\x7f"}
 
 
 @pytest.mark.parametrize(

@@ -239,6 +239,7 @@ async def test_a_stop_does_not_wait_for_a_broker_that_hangs(
         ("kafka://a", lambda cursor, order: None, {"reverse": "kafka://b"}, "must be a URL like http"),
         ("kafka://a", lambda cursor, order: None, {"concurrency": 0}, "from 1 to 512"),
         ("kafka://a", "http://a", {"share_transactions": True}, "apply to a function"),
+        ("kafka://a", "http://a", {"forget_after_s": 0, "kafka": "a"}, "at least 1"),
         ("kafka://a", "http://a", {"name": "a@b"}, "the name of a consumer"),
         ("kafka://a", "http://a", {}, "set QUORUMLOG_KAFKA"),
         ("kafka://a", "http://a", {"kafka": {"bootstrap.server": "a"}}, "No such configuration property"),
@@ -251,3 +252,9 @@ def test_bad_settings_are_refused_at_once(
     monkeypatch.delenv("QUORUMLOG_KAFKA", raising=False)
     with pytest.raises(ValueError, match=problem):
         outbox.Consumer(lambda: None, source, url, **({"name": "n"} | options))
+
+
+@pytest.mark.parametrize("options", [{}, {"url": "http://a", "function": print}])
+def test_it_needs_either_a_function_or_a_url(options: dict[str, Any]) -> None:
+    with pytest.raises(TypeError, match="either a function, or the url"):
+        outbox.Consumer(lambda: None, "kafka://a", name="n", **options)

@@ -10,8 +10,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
+from typing import Annotated
 
 import pytest
+from pydantic import AfterValidator, BaseModel
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -198,23 +200,24 @@ async def test_it_gets_a_typed_payload_and_may_ask_for_the_rest(account):
     assert account.reversals[4].reason.startswith("the payload is ")
 
 
-async def test_a_payload_that_does_not_fit_is_logged_once_with_its_field_and_without_its_value(
-    account, caplog
-):
-    @dataclass
-    class Order:
-        yuan: int
+class Basket(BaseModel):
+    yuan: int
+    gifts: dict[str, int]
+    card: Annotated[str, AfterValidator(int)]
 
-    def pay(cursor, order):
+
+@pytest.mark.parametrize("reverses", [True, False])
+async def test_a_payload_that_does_not_fit_is_logged_with_its_fields_and_no_value(account, caplog, reverses):
+    def pay(cursor, basket: Basket):
         pytest.fail("it must not be called")
 
-    pay.__annotations__ = {"order": Order}
-    records = [record(number, body=b'{"yuan": "secret"}') for number in range(3)]
-    async with consuming(account, Reader(*records), function=pay):
-        await until(lambda: account.states()[:1] == ["reversing"])
-    [warning] = [each for each in caplog.records if "does not fit" in each.getMessage()]
-    assert warning.levelno == logging.WARNING and "m0@account" in warning.getMessage()
-    assert "not a valid Order: yuan: " in warning.getMessage() and "secret" not in caplog.text
+    body = b'{"yuan": "secret", "gifts": {"secret": null}, "card": "secret"}'
+    records = [record(number, key=b"", body=body) for number in range(3)]
+    async with consuming(account, Reader(*records), function=pay, reverses=reverses):
+        await until(lambda: len(account.status().stuck) == 3)
+    [warning] = [each for each in caplog.records if "is refused" in each.getMessage()]
+    assert warning.levelno == logging.WARNING and "secret" not in caplog.text
+    assert warning.getMessage().endswith("yuan (int_parsing), gifts.* (int_type), card (value_error)")
 
 
 async def test_headers_that_no_column_holds_make_a_message_unreadable(account):

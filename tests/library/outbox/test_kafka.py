@@ -73,7 +73,7 @@ async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
         await until(producer.is_done)
     records = await asyncio.to_thread(read, mock.address, 300)
     assert [int(record.value()) for record in records] == list(range(300))
-    assert deliver.call_count == 2 + bool(error)
+    assert sum(bool(call.args[1].successors) for call in deliver.call_args_list) == 2 + bool(error)
 
 
 async def test_a_key_stays_in_order_when_the_retries_run_out(producer: Producer, mock: MockKafka) -> None:

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox.relay import calls, delivery, relay
+from quorumlog.outbox.relay import calls, delivery
+from quorumlog.outbox.relay import loop as relay
 from tests.library.outbox.network import Endpoints
 from tests.support.outbox_producer import Producer, until
 

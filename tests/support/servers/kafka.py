@@ -234,6 +234,12 @@ class MockKafka:
             self._cluster, ctypes.c_int16(request), ctypes.c_size_t(times), codes
         )
 
+    def set_up(self, is_up: bool) -> None:
+        """Close all connections and refuse new ones, or accept them again."""
+        (self._c.rd_kafka_mock_broker_set_up if is_up else self._c.rd_kafka_mock_broker_set_down)(
+            self._cluster, 1
+        )
+
     def produce(self, topic: str, key: bytes, value: bytes, header_name: bytes) -> None:
         """Store a record with one header. Unlike confluent-kafka, this can send any bytes as its name."""
         size = ctypes.c_size_t

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
-from . import semi_sync, text
+from . import drivers, semi_sync, text
 from .errors import RowExists as RowExists
 from .errors import WrongUse as WrongUse
 
@@ -221,6 +221,10 @@ class Database(ABC):
 
     async def roll_back_to_savepoint(self) -> None:
         await self.execute("ROLLBACK TO SAVEPOINT work_must_not_commit")
+
+    def is_closed(self) -> bool:
+        """Return whether the driver knows that its connection is lost. Its error then may have no code."""
+        return drivers.is_closed(self.driver_connection)
 
     def expire_objects(self) -> None:  # noqa: B027 - most load none
         """Have an ORM load its objects again, as it would in a new transaction."""

@@ -58,6 +58,19 @@ def is_in_transaction(connection: Any) -> bool:
     )
 
 
+def is_closed(connection: Any) -> bool:
+    """Return whether the driver has closed the connection. Django then has None in its place."""
+    if hasattr(type(connection), "is_in_transaction"):  # asyncpg
+        return (
+            getattr(connection, "_con", connection) is None or connection.is_closed()
+        )  # a pool takes it back
+    return (
+        connection is None
+        or bool(getattr(connection, "closed", False))
+        or not getattr(connection, "open", True)
+    )
+
+
 def has_failed(connection: Any) -> bool:
     """Return whether PostgreSQL has aborted the transaction, and would answer COMMIT by rolling back.
 

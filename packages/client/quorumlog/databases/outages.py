@@ -48,6 +48,4 @@ def _is_outage(database: Database, error: BaseException) -> bool:
         return getattr(found, "sqlite_errorname", "").startswith(_SQLITE_LOCKED)
     if is_conflict(database, error) or not _CODES.isdisjoint(database.error_codes(error)):
         return True
-    # A closed connection has no code. For the errors of the server, psycopg raises subclasses of these.
-    kind = type(found).__name__
-    return kind == "InterfaceError" or (kind == "OperationalError" and database.is_postgres)
+    return database.is_closed() or str(found) == "network error"  # that is all that pg8000 tells

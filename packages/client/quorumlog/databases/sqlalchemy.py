@@ -264,6 +264,9 @@ class Alchemy(Borrowed):
         if isinstance(self._inner, Session) and self._inner.dispatch.after_commit:
             _warn_of_listener_in_xa()
 
+    def is_closed(self) -> bool:
+        return False  # its pool may close any connection. It marks a lost one in the exception instead
+
     def expire_objects(self) -> None:
         if isinstance(self._inner, Session):
             self._inner.expire_all()

@@ -3,7 +3,7 @@
     outbox.create_table(connect)                              # when the service starts
     outbox.add(connection, url, payload, key="apples")        # in the transaction that changes your data
     with outbox.Relay(connect): ...                           # delivers while the block runs
-    with outbox.Consumer(connect, "kafka://orders", pay, name="billing"): ...   # the other end of a broker
+    with outbox.Consumer(connect, "kafka://orders", function=pay, name="billing"): ...  # behind a broker
 
 Delivery is at least once, and needs no coordinator. `find` says what became of a message, and `status`,
 `retry` and `drop` are for operators. `WorkflowClient.start_in_transaction` stores the start of a workflow as

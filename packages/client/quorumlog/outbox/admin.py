@@ -7,10 +7,13 @@ from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact
 from ..databases import AsyncSource, Database, Source
-from .table import KEEP_S, now_ms, run_transaction, shown_url
+from .metadata import Metadata
+from .names import UNREADABLE_URL
+from .table import KEEP_S, insert, now_ms, run_transaction, shown_url
 
 STUCK_MAX: Final = 100
 """Stuck messages in one status report."""
+_KEPT_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "reverse_url", "failures_max")
 
 
 class Stuck(NamedTuple):
@@ -83,10 +86,10 @@ def status(connection: Source) -> Status | Awaitable[Status]:
 
 
 @overload
-def retry(connection: AsyncSource, message_id: str) -> Awaitable[bool]: ...
+def retry(connection: AsyncSource, message_id: str, *, dropped: bool = False) -> Awaitable[bool]: ...
 @overload
-def retry(connection: Source, message_id: str) -> bool: ...
-def retry(connection: Source, message_id: str) -> bool | Awaitable[bool]:
+def retry(connection: Source, message_id: str, *, dropped: bool = False) -> bool: ...
+def retry(connection: Source, message_id: str, *, dropped: bool = False) -> bool | Awaitable[bool]:
     """Skip the backoff of a message, so that a relay retries it at its next poll.
 
     Args:
@@ -94,13 +97,18 @@ def retry(connection: Source, message_id: str) -> bool | Awaitable[bool]:
             or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
             await the result.
         message_id: The id that `add` returned, or that `status` lists.
+        dropped: Also reopen the message if it was dropped. It goes behind the pending messages of its key,
+            and still takes effect only once. One that is unreadable, or whose reversal had begun, stays
+            dropped.
 
     Returns:
-        Whether the message is still pending.
+        Whether the message is pending now.
     """
 
     async def make_due(database: Database) -> bool:
         """Make the message due now, unless it is leased: then an attempt is in flight already."""
+        if dropped:
+            await _reopen(database, message_id)
         await database.execute(
             "UPDATE quorumlog_outbox SET due_unix_ms = ? WHERE id = ? AND is_open = 1 AND lease = ''",
             now_ms(),
@@ -118,7 +126,8 @@ def drop(connection: Source, message_id: str) -> bool: ...
 def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
     """Abandon a message without compensation, which unblocks the next one of its key.
 
-    An attempt that is already in flight may still succeed.
+    An attempt that is already in flight may still succeed. `retry` can reopen the message until its row is
+    deleted, after a week.
 
     Args:
         connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
@@ -141,6 +150,18 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
         return was_open
 
     return run_transaction(connection, abandon)
+
+
+async def _reopen(database: Database, message_id: str) -> None:
+    """Store a dropped message anew. Under its old number, it could run beside a later one of its key."""
+    dropped = "FROM quorumlog_outbox WHERE state = 'dropped'"
+    query = f"SELECT number, {', '.join(_KEPT_COLUMNS)} {dropped} AND id = ?"
+    for number, *values in await database.select(query, message_id):
+        row = dict(zip(_KEPT_COLUMNS, values, strict=True))
+        if row["url"] == UNREADABLE_URL or Metadata.parse(row["check_back"]).cause:
+            continue
+        if await database.execute(f"DELETE {dropped} AND number = ?", number):  # or another has reopened it
+            await insert(database, [row | {"may_have_arrived": 1}])
 
 
 def _stuck(row: tuple[Any, ...]) -> Stuck:

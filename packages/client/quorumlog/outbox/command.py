@@ -12,7 +12,7 @@ import inspect
 import json
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -22,7 +22,7 @@ from ..databases.sources import import_object
 from .admin import drop, retry, status
 from .consumer import Consumer
 from .consumer.handlers import CONCURRENCY
-from .queries import MessageInfo, find
+from .queries import MessageInfo, find, payloads_of
 from .relay import Relay
 from .table import FAILURES_MAX
 
@@ -94,12 +94,16 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     _add_show_arguments(command("show", _show, "show what became of messages: by id, by key, or all"))
     listing = command("list", _list, "show how many messages wait, and which keys are stuck, and why")
     listing.add_argument("--json", action="store_true", help="print JSON, for monitors")
-    for name, decide, text in (
-        ("retry", retry, "retry messages now, without waiting for their backoff"),
-        ("drop", drop, "abandon messages, which unblocks the next ones of their keys"),
+    retrying = command("retry", _retry, "retry messages now, without waiting for their backoff")
+    text = "also reopen those that were dropped, unless their reversal had begun"
+    retrying.add_argument("--dropped", action="store_true", help=text)
+    for each in (
+        retrying,
+        command("drop", _drop, "abandon messages, which unblocks the next ones of their keys"),
     ):
-        deciding = command(name, partial(_decide, decide), text)
-        deciding.add_argument("ids", metavar="ID", nargs="+", help="ids of pending messages")
+        each.add_argument(
+            "ids", metavar="ID", nargs="+", help="ids of messages, as `list` and `show` print them"
+        )
     return parser
 
 
@@ -129,6 +133,8 @@ def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
     add("--concurrency", type=int, metavar="N", help=text)
     text = "let messages share a database transaction, which is faster (default: each has its own)"
     add("--share-transactions", action="store_true", help=text)
+    text = "delete old ids after this time, which must exceed the topic's retention (default: never)"
+    add("--forget-after", dest="forget_after_s", type=float, metavar="SECONDS", help=text)
 
 
 def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
@@ -138,6 +144,7 @@ def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
     add("--consumer", default="", metavar="NAME", help="search the messages that this consumer has received")
     add("--after", type=int, default=0, metavar="NUMBER", help="the last number of the previous page")
     add("--limit", type=int, default=100, metavar="N", help="the page size, up to 1000 (default: 100)")
+    add("--payload", action="store_true", help="also print each payload as it is stored")
     add("--json", action="store_true", help="print JSON")
 
 
@@ -147,7 +154,11 @@ def _complain(command: str, text: str, exit_status: int) -> int:
 
 
 def _one_line(text: str) -> str:
-    return " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    return " ".join(_printable(text).split())
+
+
+def _printable(text: str) -> str:
+    return "".join(each if each.isprintable() else " " for each in text)
 
 
 def _relay(args: argparse.Namespace, source: Source) -> None:
@@ -156,7 +167,7 @@ def _relay(args: argparse.Namespace, source: Source) -> None:
 
 def _consume(args: argparse.Namespace, source: Source) -> None:
     names = ["name", "reverse", "check_back", "failures_max", "id_header", "tombstones"]
-    names += ["concurrency", "share_transactions"]
+    names += ["concurrency", "share_transactions", "forget_after_s"]
     try:
         handler = args.url if "://" in args.url else import_object(args.url)
     except (ImportError, AttributeError, ValueError) as error:
@@ -197,11 +208,14 @@ def _show(args: argparse.Namespace, source: Source) -> str | None:
         raise _BadSetting(error) from None
     after = found[-1].number if len(found) == args.limit else None
     is_missing = not found and not args.after and (args.id is not None or args.key is not None)
+    payloads: dict[int, str] = _finish(payloads_of(source, found)) if args.payload else {}
     if args.json:
         messages = [each._asdict() for each in found]
+        if args.payload:
+            messages = [each | {"payload": payloads.get(each["number"])} for each in messages]
         sys.stdout.write(json.dumps({"messages": messages, "next_after": after}) + "\n")
     elif found:
-        sys.stdout.write(_table(found) + (f"next page: --after {after}\n" if after else ""))
+        sys.stdout.write(_table(found, payloads) + (f"next page: --after {after}\n" if after else ""))
     elif not is_missing:
         sys.stdout.write("no messages\n")
     if not is_missing:
@@ -210,19 +224,33 @@ def _show(args: argparse.Namespace, source: Source) -> str | None:
     return f"no such message. Finished ones are kept for a week by default.{advice}"
 
 
-def _table(messages: Sequence[MessageInfo]) -> str:
+def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
+    """Return a line for each message, and below it one for its payload if that is given."""
     rows = [["ID", "KEY", "STATE", "ATTEMPTS", "REASON"]]
     for each in messages:
         reason = ": ".join(filter(None, (each.cause, each.reason)))
         cells = (each.id, each.key, each.state, str(each.attempts), reason)
         rows.append([_one_line(cell) or "-" for cell in cells])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "".join("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows]
+    for index, each in enumerate(messages, 1):
+        if each.number in payloads:
+            lines[index] += f"  {_printable(payloads[each.number])}\n"
+    return "".join(lines)
 
 
-def _decide(decide: Callable[[Source, str], Any], args: argparse.Namespace, source: Source) -> str | None:
-    not_pending = [each for each in args.ids if not _finish(decide(source, each))]
-    return f"no pending message: {', '.join(not_pending)}" if not_pending else None
+def _retry(args: argparse.Namespace, source: Source) -> str | None:
+    if not (others := [each for each in args.ids if not _finish(retry(source, each, dropped=args.dropped))]):
+        return None
+    advice = "To reopen one that was dropped, add --dropped."
+    if args.dropped:
+        advice = "A dropped one cannot be reopened if it is unreadable, or its reversal had begun."
+    return f"no pending message: {', '.join(others)}. {advice}"
+
+
+def _drop(args: argparse.Namespace, source: Source) -> str | None:
+    others = [each for each in args.ids if not _finish(drop(source, each))]
+    return f"no pending message: {', '.join(others)}" if others else None
 
 
 def _finish(result: Any) -> Any:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, transact, use
+from ..databases.statements import listed
 from ..outcomes import PAGE_MAX
 from .metadata import Metadata
 from .names import CONSUMER_SCHEME, check_consumer, with_consumer, without_consumer
 from .reversals import UNKNOWN
-from .table import ASKING, REVERSING, after_in_key, shown_url
+from .table import ASKING, REVERSING, after_in_key, run_transaction, shown_url
 
 _PROCESSING_URLS: Final = ("http://", "https://", "topic://", CONSUMER_SCHEME)
 """Destinations that respond when the work is done. The others respond when they have stored the message."""
@@ -131,6 +132,17 @@ def find(
 
     found: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, look)
     return found
+
+
+def payloads_of(connection: Source, messages: Sequence[MessageInfo]) -> Any:
+    """Return the stored payloads of messages by their numbers, or an awaitable of them."""
+
+    async def read(database: Database) -> dict[int, str]:
+        numbers = listed(each.number for each in messages)
+        query = f"SELECT number, payload FROM quorumlog_outbox WHERE number IN ({numbers})"  # noqa: S608
+        return dict(await database.select(query))
+
+    return run_transaction(connection, read) if messages else {}
 
 
 def _as_stored(what: str, value: str | int | None, consumer: str) -> str:

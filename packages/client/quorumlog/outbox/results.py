@@ -24,6 +24,10 @@ class AttemptResult(NamedTuple):
     was_sent: bool = True
     refusal: str = ""
     """The consumer's own text, if it has refused."""
+    error: Exception | None = None
+    """What a consumer's function has raised, for the log."""
+    place: str = ""
+    """Where the service's own code has raised that, as FILE:LINE."""
 
 
 SUCCESS: Final = AttemptResult(Verdict.SUCCEEDED)

@@ -32,6 +32,10 @@ ASKING: Final = "asking"
 REVERSING: Final = "reversing"
 FINAL_STATES: Final = ("sent", "reversed", "dropped")
 
+PLAIN_BRANCH: Final = ("01", "action")
+REVERSIBLE_BRANCH: Final = ("00", "msg")
+"""The branch id and the operation by which a barrier knows a delivery. Only for "msg" is a refusal final."""
+
 REASON_CHARACTERS_MAX: Final = 300
 
 
@@ -71,8 +75,8 @@ class Message(NamedTuple):
 
     @property
     def branch(self) -> tuple[str, str]:
-        """The branch id and the operation of its delivery. Only for "msg" is a refusal final."""
-        return ("00", "msg") if self.is_reversible else ("01", "action")
+        """The branch id and the operation of its delivery."""
+        return REVERSIBLE_BRANCH if self.is_reversible else PLAIN_BRANCH
 
     @property
     def check_back_url(self) -> str:

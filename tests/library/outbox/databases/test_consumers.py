@@ -221,11 +221,13 @@ async def test_rabbitmq_crashes_and_loses_the_queue(
     producer: Producer, account: Account, broker: Broker, servers: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     server, name = servers(Rabbitmq), broker.url.removeprefix("rabbitmq://")
-    async with account.consumer(broker.url, **broker.settings):
+    async with account.consumer(broker.url, **broker.settings) as running:
         await send(producer, broker, range(8))
         await until_paid_in_order(account, 8)
         server.kill()
+        await until(lambda: running.problem().startswith("the broker cannot be read"))
         server.start()
+        await until(lambda: not running.problem())
         await send(producer, broker, range(8, 16))
         await until_paid_in_order(account, 16)
         async with await aio_pika.connect(server.url) as connection, connection.channel() as channel:

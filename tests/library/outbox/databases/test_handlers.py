@@ -9,10 +9,11 @@ from contextlib import closing
 from itertools import count
 
 import pytest
+from psycopg_pool import ConnectionPool
 
-from quorumlog import Refused
+from quorumlog import Refused, outbox
 from quorumlog.databases import base
-from quorumlog.outbox.consumer import handlers
+from quorumlog.outbox.consumer import forgetting, handlers
 from quorumlog.outbox.consumer import loop as consumer
 from quorumlog.outbox.relay import leases
 from tests.library.databases.shop import SOURCES, close, sql
@@ -144,6 +145,27 @@ async def test_a_function_that_commits_repeats_and_loses_nothing(account, shares
     assert (sorted(account.paid()), account.reversals) == (list(range(40)), {})
 
 
+@pytest.mark.parametrize("account", ["psycopg", "asyncpg"], indirect=True)
+async def test_an_error_that_the_driver_itself_raises_for_a_message_counts(account):
+    def pay(handle, order):
+        if hasattr(handle, "fetch"):
+            return handle.execute("SELECT $1::integer", 1, 2)
+        return handle.execute(f"SELECT 1 WHERE 1 IN ({', '.join(['%s'] * 70_000)})", [1] * 70_000)
+
+    await consume(account, *orders(1), function=pay, connect=account.source, failures_max=1)
+    assert account.reversals[0].cause == "failed"
+
+
+async def test_a_function_can_borrow_a_second_connection_from_a_small_pool(account, servers):
+    def pay(cursor, order):
+        with pool.connection() as second:
+            second.execute("SELECT pg_sleep(0.01)")
+
+    with ConnectionPool(servers(Postgres).url) as pool:
+        await consume(account, *orders(60, 60), function=pay, connect=pool, failures_max=1)
+    assert account.states() == ["sent"] * 60
+
+
 async def test_calls_that_hang_keep_one_thread_each_and_harm_no_other_key(account, shares):
     release, hung, pay = threading.Event(), [], paying()
 
@@ -220,3 +242,21 @@ async def test_two_processes_whose_transactions_need_the_same_rows(account, shar
         assert (account.select("SELECT SUM(yuan) FROM wallets"), account.reversals) == ([(300,)], {})
     finally:
         account.execute("DROP TABLE wallets")
+
+
+@pytest.mark.parametrize(
+    "account", ["psycopg", "postgres async session", "mysql pymysql", "mariadb django"], indirect=True
+)
+async def test_a_dropped_message_is_reopened_and_old_ids_are_forgotten(account, monkeypatch):
+    monkeypatch.setattr(forgetting, "PAGE_ROWS", 25)
+    options = {"function": paying(), "connect": account.source, "reverses": False}
+    await consume(account, *orders(60, 20), **options)
+    account.execute("UPDATE quorumlog_outbox SET state = 'dropped' WHERE id = 'm7@account'")
+    account.execute("UPDATE dtm_barrier SET created_unix_s = 0")
+    async with consuming(account, Reader(), forget_after_s=1, **options):
+        await until(
+            lambda: account.select("SELECT gid FROM dtm_barrier ORDER BY gid") == [("m7",), ("m7@account",)]
+        )
+        assert await asyncio.to_thread(outbox.retry, account.connect, "m7@account", dropped=True)
+        await until(lambda: not account.select("SELECT gid FROM dtm_barrier"))
+    assert (len(account.paid()), set(account.states())) == (60, {"sent"})

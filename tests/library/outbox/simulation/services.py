@@ -192,7 +192,11 @@ class Services:
                 relay = outbox.Relay(process.connect, **options)
             else:
                 options |= {"reverse": "http://shop/cancel", "failures_max": FAILURES_MAX}
-                options |= {"concurrency": self.concurrency, "share_transactions": self.shares}
+                options |= {
+                    "forget_after_s": 3600,
+                    "concurrency": self.concurrency,
+                    "share_transactions": self.shares,
+                }
                 relay = outbox.Consumer(
                     process.connect, f"kafka://{role}", self.consume, name="account", **options
                 )

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, Protocol
 from ..results import AttemptResult
 from ..table import Message
 
+NOT_CONNECTED: Final = "it has not connected yet"
 BATCH_RECORDS_MAX: Final = 100
 BATCH_BYTES_MAX: Final = 4 << 20
 """A read ends at either limit. It is stored in one transaction, for which other writers of SQLite wait."""
@@ -43,6 +44,9 @@ class Record(NamedTuple):
 
 class Reader(Protocol):
     """Reads a topic or a queue. After any error, the consumer unsubscribes and subscribes again."""
+
+    problem: str
+    """Why it cannot read. The consumer sets this after an error, and the reader clears it once it can."""
 
     def subscribe(self) -> AbstractAsyncContextManager[None]: ...
 

@@ -30,11 +30,14 @@ class ConsumerLog:
         self.settings: Final = {"logger": self, "debug": f"{debug},topic" if debug else "topic"}
         """What the client needs in addition."""
         self.is_topic_recreated = False
+        self.last_failure = ""
+        """Why the last connection to a broker has failed."""
         self._level = logging.DEBUG if debug else _LEVELS[int(settings.get("log_level", 6))]
         self._quiet_until = 0.0
 
     def log(self, level: int, text: str, facility: str, client: str, line: str) -> None:
         if facility == "FAIL":
+            self.last_failure = line.partition("]: ")[2] or line  # without the name of librdkafka's thread
             if time.monotonic() < self._quiet_until:
                 return
             self._quiet_until = time.monotonic() + _FAILURE_LOG_S

@@ -8,19 +8,24 @@ background, before a rebalance, and at the end.
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from ..._protocol.redaction import redact
 from ...io import DaemonThread
 from ..destinations import KAFKA_ID_HEADER
 from ..throttled_log import ThrottledLog
-from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
+from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, NOT_CONNECTED, Record
 from .kafka import client_settings, logger
 from .kafka_log import ConsumerLog
 
 _POLL_S: Final = 0.05
 """The pause after an empty poll. A poll that waits would block the event loop, or all greenlets of gevent."""
+
+_STATISTICS_MS: Final = 2_000
+"""librdkafka reports a lost connection, but not its return. On an idle topic, only its statistics do."""
 
 _PREFETCH: Final = {
     # By default, librdkafka holds 100,000 records or 64 MiB, and then stops fetching for a second.
@@ -57,6 +62,7 @@ class KafkaReader:
         self._topic = source.removeprefix("kafka://")
         self._id_header = id_header
         self._warnings = ThrottledLog()
+        self.problem = NOT_CONNECTED
         self._client: Any = None
         self._last: dict[int, Any] = {}
         """The last record of each partition in the current batch."""
@@ -72,6 +78,8 @@ class KafkaReader:
 
         self._log = ConsumerLog(self._settings)
         settings = {"on_commit": self._check_commit} | self._settings | self._session | self._log.settings
+        interval_ms = self._own_statistics_ms() or _STATISTICS_MS
+        settings |= {"statistics.interval.ms": interval_ms, "stats_cb": self._check_connection}
         self._client, self._error = Consumer(settings), None
         try:
             self._client.subscribe([self._topic])
@@ -92,6 +100,7 @@ class KafkaReader:
                     self._session = {}  # the broker has a higher minimum
                 raise ConnectionError(self._error.str())
             await asyncio.sleep(_POLL_S)
+        self.problem = ""
         return records
 
     async def acknowledge(self) -> None:
@@ -121,6 +130,17 @@ class KafkaReader:
                 size += len(records[-1].body)
                 self._last[found.partition()] = found
         return records
+
+    def _own_statistics_ms(self) -> int:
+        return int(self._settings.get("statistics.interval.ms", 0))
+
+    def _check_connection(self, statistics: str) -> None:
+        """Note whether the group's coordinator answers, which gets a heartbeat every few seconds."""
+        is_connected = json.loads(statistics).get("cgrp", {}).get("state") == "up"
+        failure = redact(self._log.last_failure) or "it does not answer"
+        self.problem = "" if is_connected else f"no connection to the group's coordinator: {failure}"
+        if self._own_statistics_ms() and (callback := self._settings.get("stats_cb")):
+            callback(statistics)
 
     def _check_commit(self, error: Any, offsets: object) -> None:
         """Warn if the broker forbids commits. Other failures pass, such as those during a rebalance."""

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from ..destinations import RABBITMQ_KEY_HEADER, exchange_and_key
-from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Record
+from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, NOT_CONNECTED, Record
 from .rabbitmq import CLOSE_S_MAX, broker_url
 
 LOCK_SUFFIX: Final = ".quorumlog-lock"
@@ -41,6 +41,7 @@ class RabbitMqReader:
         exchange, self._queue = exchange_and_key(source)
         if exchange:
             raise ValueError("a consumer reads a queue, not an exchange. Write a slash in its name as %2F")
+        self.problem = NOT_CONNECTED
         self._channel: Any = None
         self._arrived: asyncio.Queue[Any] = asyncio.Queue()
         """Messages, at most as many as the prefetch count."""
@@ -56,12 +57,14 @@ class RabbitMqReader:
         try:
             async with asyncio.timeout(self._timeout_s):
                 await connection.connect()
-            while (channel := await self._try_lock(connection)) is None:  # noqa: ASYNC110 - no event
+            while (channel := await self._try_lock(connection)) is None:
+                self.problem = ""  # it stands by, as it should
                 await asyncio.sleep(STANDBY_S)
             self._channel = channel
             async with asyncio.timeout(self._timeout_s):
                 await channel.basic_qos(prefetch_count=2 * BATCH_RECORDS_MAX)
                 await channel.basic_consume(self._queue, self._arrived.put)
+            self.problem = ""
             yield
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) and task.cancelling():

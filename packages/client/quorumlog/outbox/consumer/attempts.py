@@ -10,11 +10,13 @@ connection or a lock timeout, or that ends before the function is called, is ret
 from __future__ import annotations
 
 import inspect
+import sysconfig
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import PurePath
+from types import FrameType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from ..._protocol.redaction import redact
@@ -29,9 +31,13 @@ from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
 from ..table import ASKING, REASON_CHARACTERS_MAX, Message
 from ..throttled_log import ThrottledLog
 from .inbox import received
+from .mismatches import describe_mismatch
 
 SERIES_S_MAX: Final = 0.25
 """After this time a series begins no further message, and leaves its thread to another key."""
+_TEXT_CHARACTERS_MAX: Final = 200
+"""Of an exception's text, so that a stored reason has room for the place."""
+_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
 Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 """Runs a coroutine function on a new connection from the service's source, as a request would."""
@@ -54,6 +60,7 @@ class Function:
         self._function = function
         self._takes_message = _required_arguments(function) == 3
         self._payload_type = _payload_type(function)
+        self._package = _package_of(getattr(getattr(function, "func", function), "__module__", None))
         self._log = ThrottledLog()
 
     def call(self, message: Message, handle: Any) -> Awaitable[None] | None:
@@ -62,11 +69,30 @@ class Function:
         try:
             payload = _parse(message.payload.encode(), self._payload_type)
         except Refused as refusal:
-            text = "message %s is refused, since it does not fit the annotation of the function: %s"
-            self._log.warn(str(refusal), text, message.id, redact(str(refusal)))
-            raise
+            fields = describe_mismatch(refusal, self._payload_type)
+            self._log.warn(fields, "message %s is refused: %s", message.id, fields)
+            if message.is_reversible:
+                raise  # the producer gets the whole text
+            raise Refused(fields) from None  # each retry is logged
         answer = self._function(handle, payload, *([received(message)] if self._takes_message else []))
         return _discard(answer) if inspect.isawaitable(answer) else None
+
+    def failure(self, error: Exception, verdict: Verdict) -> AttemptResult:
+        """Return the result for an exception. Its reason names the innermost frame of the service's code."""
+        frames = list(traceback.walk_tb(error.__traceback__))
+        frame, line = next((each for each in reversed(frames) if self._is_own(each[0])), frames[-1])
+        path = frame.f_code.co_filename
+        text = redact(str(error).partition("\n")[0])  # drivers quote values in the other lines
+        reason = f"{type(error).__name__}: {text[:_TEXT_CHARACTERS_MAX]} ({PurePath(path).name}:{line})"
+        return AttemptResult(verdict, reason, error=error, place=f"{path}:{line}")
+
+    def _is_own(self, frame: FrameType) -> bool:
+        """Return whether code is in the function's package, or else is not that of Python or a library."""
+        package, path = _package_of(frame.f_globals.get("__name__")), PurePath(frame.f_code.co_filename)
+        if package == "quorumlog" or path.name.startswith("<"):  # code that was generated
+            return False
+        is_installed = "site-packages" in path.parts or "dist-packages" in path.parts
+        return package == self._package or not (is_installed or path.is_relative_to(_STANDARD_LIBRARY))
 
 
 class Series:
@@ -91,7 +117,7 @@ class Series:
             try:
                 result = await use(self._attempt)
             except Exception as error:  # it got no connection
-                result = result_of(error, counts=False)
+                result = self._function.failure(error, Verdict.DEFERRED)
             self._results.append(result)
             if result != SUCCESS or time.monotonic() > until:
                 return
@@ -115,10 +141,12 @@ class Series:
                 await barrier.call_on(database, partial(self._call, message))
             elif not await barrier.was_committed_on(database):
                 return AttemptResult(Verdict.REFUSED, "it was not processed")
+        except Refused as refusal:
+            return refusal_of(refusal)
         except Exception as error:
             # A mistake in the program's use of its database is no reason to give a message up either.
             is_excused = not self._is_called or isinstance(error, WrongUse) or is_outage(database, error)
-            return result_of(error, counts=not is_excused)
+            return self._function.failure(error, Verdict.DEFERRED if is_excused else Verdict.FAILED)
         return SUCCESS
 
     def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
@@ -126,15 +154,13 @@ class Series:
         return self._function.call(message, handle)
 
 
-def result_of(error: Exception, *, counts: bool = True) -> AttemptResult:
-    """Return the result of an attempt that has raised an exception: a refusal, or else a failure."""
-    if isinstance(error, Refused):
-        text = redact(str(error))[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
-        return AttemptResult(Verdict.REFUSED, f"refused: {text}", refusal=text)
-    place = traceback.extract_tb(error.__traceback__, limit=-1)[0]
-    first_line = redact(str(error).partition("\n")[0])  # drivers quote values in the others
-    reason = f"{type(error).__name__}: {first_line} ({PurePath(place.filename).name}:{place.lineno})"
-    return failed(reason) if counts else deferred(reason)
+def refusal_of(error: Refused) -> AttemptResult:
+    text = redact(str(error))[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
+    return AttemptResult(Verdict.REFUSED, f"refused: {text}", refusal=text)
+
+
+def _package_of(module: str | None) -> str:
+    return (module or "").partition(".")[0]
 
 
 async def _discard(answer: Awaitable[Any]) -> None:

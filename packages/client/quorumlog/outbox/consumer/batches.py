@@ -30,7 +30,7 @@ from ...databases.outages import causes
 from ...errors import Refused
 from ..results import SUCCESS, AttemptResult
 from ..table import Message
-from .attempts import Function, Outcome, Use, result_of
+from .attempts import Function, Outcome, Use, refusal_of
 
 MESSAGES_MAX: Final = 60
 """Each takes a savepoint, and a transaction with more than 64 slows down all sessions of PostgreSQL."""
@@ -124,7 +124,7 @@ class Batch:
             await database.set_savepoint()
             if not isinstance(error, Refused) or is_aborted or any(map(database.driver_error, causes(error))):
                 return None
-            result = result_of(error)
+            result = refusal_of(error)
             if message.is_reversible:  # otherwise a refusal is not final
                 self._barrier.note_refusal(_call(message), result.refusal)
             return result

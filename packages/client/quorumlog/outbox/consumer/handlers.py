@@ -23,8 +23,9 @@ from typing import Any, Final
 
 from ... import io
 from ...databases import Database, Source, use
+from ...databases.sources import pool_size
 from ..connections import use_like_a_request
-from ..relay.fairness import DELIVERIES_MAX, SLOT
+from ..relay.fairness import DELIVERIES_MAX, URL_SHARES
 from ..results import SUCCESS, AttemptResult, deferred
 from ..table import Message
 from .attempts import Function, Series
@@ -32,8 +33,6 @@ from .batches import MESSAGES_MAX, Batch
 
 CONCURRENCY: Final = DELIVERIES_MAX[-1]
 """The default. A participant gets as many calls at once."""
-SHARES: Final = DELIVERIES_MAX[-1] * SLOT
-"""What the relay grants one consumer. Each message that it claims takes at least one share."""
 CLAIMED_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
 WAIT_S_MAX: Final = 10.0
@@ -67,9 +66,9 @@ class Handler:
         shares: bool,
     ) -> None:
         """Raises TypeError if the function has the wrong parameters, and ValueError for the concurrency."""
-        self._concurrency = CONCURRENCY if concurrency is None else concurrency
-        if self._concurrency not in range(1, SHARES + 1):
-            raise ValueError(f"concurrency must be a whole number from 1 to {SHARES}")
+        self._concurrency = _default_concurrency(connect) if concurrency is None else concurrency
+        if self._concurrency not in range(1, URL_SHARES + 1):
+            raise ValueError(f"concurrency must be a whole number from 1 to {URL_SHARES}")
         self._connect = connect
         self._function = Function(function)
         self._timeout_s = timeout_s
@@ -92,8 +91,14 @@ class Handler:
 
     def cost(self) -> int:
         """Return how many of the relay's shares a message takes."""
-        per_thread = SHARES // self._concurrency
+        per_thread = URL_SHARES // self._concurrency
         return min(ceil(per_thread * (self._duration_s or CLAIMED_S) / CLAIMED_S), per_thread)
+
+    def problem(self) -> str:
+        """Say so if all threads are held by calls that have timed out."""
+        if len(self._overdue) < self._concurrency:
+            return ""
+        return f"no thread is free: all calls of the function have exceeded {self._timeout_s:g} s"
 
     async def close(self) -> None:
         self._waiting.clear()
@@ -221,3 +226,9 @@ class Handler:
                 job.is_over.set()
             elif not job.is_over.is_set():  # or the relay has stopped
                 self._waiting.append(job)
+
+
+def _default_concurrency(connect: Source) -> int:
+    """Leave one connection of a small pool for the polls, and for a function that borrows a second one."""
+    size = pool_size(connect)
+    return CONCURRENCY if size is None else max(min(size - 1, CONCURRENCY), 1)

@@ -11,7 +11,6 @@ from itertools import count
 from typing import Any, Final
 
 from ..._protocol.backoff import backoff_s
-from ..._protocol.redaction import redact
 from ...databases import Database, Source, transact
 from ...http import split_url
 from ...io import DaemonThread
@@ -22,9 +21,11 @@ from ..names import UNREADABLE_URL, check_consumer, consumer_of
 from ..relay import Relay
 from ..relay.delivery import Delivery
 from ..relay.poller import Poller
-from ..relay.scanner import PAGE_ROWS, Receiver
+from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
 from ..results import AttemptResult
 from ..table import FAILURES_MAX, REVERSING, Message, check_options, printable
+from ..throttled_log import first_line
+from .forgetting import Forgetter
 from .handlers import Handler
 from .inbox import Inbox
 
@@ -45,21 +46,59 @@ class Consumer(Relay):
 
         def pay(cursor, order: Order) -> None: ...
 
-        Consumer(connect, "kafka://orders", pay, name="account").serve()
+        Consumer(connect, "kafka://orders", function=pay, name="account").serve()
 
     It stores the messages in the service's outbox table before it acknowledges them, and skips duplicates.
     It is also a `Relay` for that table, so it retries failures, keeps the order of each key, and calls
     `reverse`. Use it like one: with `serve`, `with`, `async with` or `run`. Any number of processes may run
     the same consumer, with the same name and source, and only they deliver its messages.
+
+    Args:
+        connect: The service's database, as for `Relay`, at best a pool. It needs the tables of
+            `outbox.create_table` and `quorumlog.create_table`.
+        source: `kafka://TOPIC` or `rabbitmq://QUEUE`.
+        url: The HTTP URL of a participant that processes the messages, in place of `function`. A function may
+            also stand in this position.
+        name: A permanent name for this use of the messages: up to 63 ASCII letters, digits and `._:/-`. Each
+            name processes a message once. It is also the default of Kafka's `group.id`.
+        function: What processes a message. It is called as `function(handle, payload)` in a transaction. If
+            it requires a third argument, that is a `ReceivedMessage`. It raises `Refused` to refuse, and must
+            neither commit nor roll back. Define it with `async def` if the database is asynchronous.
+        reverse: The URL of the producer's compensation. It gets the payload after a refusal, or after
+            `failures_max` failures if the message was not processed. By default there is none, and a message
+            is retried forever.
+        check_back: The URL of the participant's check-back, which says whether it processed a message.
+            Required with a participant and `reverse`, and not allowed otherwise.
+        failures_max: Failed attempts before a message is given up, if there is a `reverse`. Defaults to 10,
+            which take about ten minutes.
+        id_header: The header that has the id of a message, such as Debezium's "id". Defaults to the header
+            `message-id` in Kafka, and to the property `message_id` in RabbitMQ.
+        tombstones: Whether a record without a value is delivered, with the payload None, or skipped. By
+            default a participant gets it, and a function does not.
+        concurrency: How many calls of the function may run at once, for different keys. Each needs a
+            connection. Defaults to 8, or to one less than a smaller pool has. With SQLite it is always 1.
+        share_transactions: Whether up to 60 messages may share a transaction, which is faster. They then also
+            share its locks, its settings and its `now()`. By default each has its own.
+        forget_after_s: Seconds after which the ids of this consumer's finished messages are deleted from the
+            barrier's table. A record that the broker delivers again after that takes effect again, so choose
+            more than the topic's retention. By default nothing is deleted.
+        relay_settings: The arguments of `Relay`, such as `kafka` or `rabbitmq` for the broker.
+
+    Raises:
+        TypeError: `connect` is not a database, or is a single open connection. Or the function has the wrong
+            parameters, or there is not exactly one of `function` and `url`.
+        ValueError: An argument is invalid, or the broker's settings are missing or invalid.
+        ImportError: The broker's client, confluent-kafka or aio-pika, is not installed.
     """
 
     def __init__(
         self,
         connect: Source,
         source: str,
-        url: str | Callable[..., Any],
+        url: str | Callable[..., Any] | None = None,
         *,
         name: str,
+        function: Callable[..., Any] | None = None,
         reverse: str = "",
         check_back: str = "",
         failures_max: int = FAILURES_MAX,
@@ -67,62 +106,46 @@ class Consumer(Relay):
         tombstones: bool | None = None,
         concurrency: int | None = None,
         share_transactions: bool = False,
+        forget_after_s: float | None = None,
         **relay_settings: Any,
     ) -> None:
-        """Configure a consumer. It starts when its block is entered, or with `serve` or `run`.
-
-        Args:
-            connect: The service's database, as for `Relay`. It needs the tables of `outbox.create_table` and
-                `quorumlog.create_table`.
-            source: `kafka://TOPIC` or `rabbitmq://QUEUE`.
-            url: What processes a message: the HTTP URL of a participant, or a function. That is called as
-                `function(handle, payload)` in a transaction. If it requires a third argument, that is a
-                `ReceivedMessage`. It raises `Refused` to refuse, and must neither commit nor roll back.
-                Define it with `async def` if the database is asynchronous.
-            name: A permanent name for this use of the messages: up to 63 ASCII letters, digits and `._:/-`.
-                Each name processes a message once. It is also the default of Kafka's `group.id`.
-            reverse: The URL of the producer's compensation. It gets the payload after a refusal, or after
-                `failures_max` failures if the message was not processed. By default there is none, and a
-                message is retried forever.
-            check_back: The URL of the participant's check-back, which says whether it processed a message.
-                Required with a participant and `reverse`, and not allowed otherwise.
-            failures_max: Failed attempts before a message is given up, if there is a `reverse`. Defaults to
-                10, which take about ten minutes.
-            id_header: The header that has the id of a message, such as Debezium's "id". Defaults to the
-                header `message-id` in Kafka, and to the property `message_id` in RabbitMQ.
-            tombstones: Whether a record without a value is delivered, with the payload None, or skipped. By
-                default a participant gets it, and a function does not.
-            concurrency: How many calls of the function may run at once, for different keys. Each needs a
-                connection. Defaults to 8. With SQLite it is always 1.
-            share_transactions: Whether up to 60 messages may share a transaction, which is faster. They then
-                also share its locks, its settings and its `now()`. By default each has its own.
-            relay_settings: The arguments of `Relay`, such as `kafka` or `rabbitmq` for the broker.
-
-        Raises:
-            TypeError: `connect` is not a database, or is a single open connection. Or the function has the
-                wrong parameters.
-            ValueError: An argument is invalid, or the broker's settings are missing or invalid.
-            ImportError: The broker's client, confluent-kafka or aio-pika, is not installed.
-        """
+        """Configure a consumer. It starts when its block is entered, or with `serve` or `run`."""
         super().__init__(connect, **relay_settings)
         self._handler: Handler | None = None
-        if isinstance(url, str):
+        if function is None and not isinstance(url, str):
+            function, url = url, None
+        if function is not None and url is None:
+            _check_options_of_function(reverse, check_back, failures_max)
+            self._handler, url = (
+                Handler(connect, function, self._timeout_s, concurrency, share_transactions),
+                "",
+            )
+            self._receiver = Receiver(check_consumer(name), source, self._handler.cost)
+        elif function is None and isinstance(url, str):
             split_url(url)
             check_options(url, reverse, check_back, failures_max)
             if concurrency is not None or share_transactions:
                 raise ValueError("concurrency and share_transactions apply to a function, and not to a URL")
             self._receiver = Receiver(check_consumer(name), source)
         else:
-            _check_options_of_function(reverse, check_back, failures_max)
-            self._handler, url = Handler(connect, url, self._timeout_s, concurrency, share_transactions), ""
-            self._receiver = Receiver(check_consumer(name), source, self._handler.cost)
+            raise TypeError("a consumer needs either a function, or the url of a participant")
         self._inbox = Inbox(name, source, url, reverse, check_back, failures_max)
         self._takes_tombstones = bool(url) if tombstones is None else tombstones
         self._reader = self._brokers.reader(source, name, id_header, self._timeout_s)
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
         """One id for each key of which messages were stored since the last poll. A scan finds any others."""
-        self._last_problem = ""
-        """The last failure of the broker or the database, so that it is logged only once."""
+        self._store_error = ""
+        """Why the database has not stored the last records; "" if it has."""
+        self._last_warning = ""
+        self._forgetter = None if forget_after_s is None else Forgetter(name, forget_after_s)
+
+    def problem(self) -> str:
+        """Return what keeps it from working now, or "", as `Relay.problem` does."""
+        if problem := (self._handler and self._handler.problem()) or super().problem():
+            return problem
+        if error := self._store_error:
+            return f"the database cannot store messages: {error}"
+        return f"the broker cannot be read: {printable(error)}" if (error := self._reader.problem) else ""
 
     async def run(self, stopped: asyncio.Event) -> None:
         """Consume and deliver messages until the event `stopped` is set, and finish the deliveries in flight.
@@ -132,6 +155,9 @@ class Consumer(Relay):
         thread, self._has_stored = DaemonThread("inbox database"), asyncio.Event()
         receiving = asyncio.create_task(self._receive(thread))
         stopping = asyncio.create_task(stopped.wait())
+        if self._forgetter:
+            forgetting = asyncio.create_task(self._forgetter.run(self._connect, thread))
+            stopping.add_done_callback(lambda _: forgetting.cancel())
         stopping.add_done_callback(lambda _: receiving.cancel())
         try:
             await super().run(stopped)
@@ -165,6 +191,8 @@ class Consumer(Relay):
         return self._inbox.with_settings(message) if self._is_received(message) else message
 
     async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
+        if message.reason == INTERRUPTED:
+            self._log.warn(INTERRUPTED, "message %s is attempted again: %s", message.id, INTERRUPTED)
         if self._handler and self._is_received(message) and message.state != REVERSING:
             return await self._handler.deliver(message)
         return await delivery.deliver(message)
@@ -193,8 +221,9 @@ class Consumer(Relay):
                     while True:
                         await self._store(await self._reader.read(), thread)
                         await self._reader.acknowledge()
-                        failures, self._last_problem = 0, ""
+                        failures, self._last_warning = 0, ""
             except Exception as error:
+                self._reader.problem = first_line(error)
                 await self._back_off("cannot read from its broker", error, failures)
                 failures += 1
 
@@ -215,16 +244,18 @@ class Consumer(Relay):
         """Retry a transaction until it commits. Requeuing would count against RabbitMQ's delivery limit."""
         for failures in count():
             try:
-                return await use_database(self._connect, partial(transact, body=body), thread)
+                await use_database(self._connect, partial(transact, body=body), thread)
+                self._store_error = ""
+                return
             except Exception as error:
+                self._store_error = first_line(error)
                 await self._back_off("cannot store messages in its database", error, failures)
 
     async def _back_off(self, what: str, error: Exception, failures: int) -> None:
-        text = printable(redact(str(error).partition("\n")[0]))
-        problem = f"{what}, and will retry: {type(error).__name__}: {text}"
-        if problem != self._last_problem:
-            self._last_problem = problem
-            logger.warning("the consumer %s %s", self._inbox.name, problem)
+        warning = f"{what}, and will retry: {first_line(error)}"
+        if warning != self._last_warning:
+            self._last_warning = warning
+            logger.warning("the consumer %s %s", self._inbox.name, warning)
         await asyncio.sleep(backoff_s(failures, first_s=0.2, max_s=RETRY_S_MAX))
 
 

@@ -28,6 +28,8 @@ descriptor, and a process often has only 1,024."""
 SLOT: Final = 64
 """The shares of a slot. Each stands for SHARE_BYTES of payload, so a slot holds the largest message."""
 SHARE_BYTES: Final = PAYLOAD_BYTES_MAX // SLOT
+URL_SHARES: Final = DELIVERIES_MAX[-1] * SLOT
+"""All shares that one URL may hold."""
 WAITING_PER_DELIVERY: Final = 128
 """How many times as many messages may wait in memory. The others wait in the table."""
 ENDPOINTS_MAX: Final = 16
@@ -48,6 +50,8 @@ class Candidate(NamedTuple):
     is_retry: bool
     cost: int = SLOT
     """The shares of a slot that its delivery takes."""
+    is_interrupted: bool = False
+    """Whether a consumer's lease on it has expired without a result."""
 
 
 class _Branch:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+import time
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final, Self
 
-from ..._protocol.redaction import redact
 from ..._protocol.signing import Secrets
 from ...databases import Source, check_source
 from ...io import DaemonThread
@@ -18,12 +18,12 @@ from ...loops import start_loop
 from ...tls import ClientTls, File, TlsFiles
 from ..brokers import Brokers
 from ..connections import use_database
-from ..results import AttemptResult, Verdict
-from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message
-from ..throttled_log import ThrottledLog
+from ..results import SUCCESS, AttemptResult, Verdict
+from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message, printable
+from ..throttled_log import ThrottledLog, first_line
 from .credentials import Credentials, Headers
 from .delivery import Delivery
-from .leases import next_state
+from .leases import BACKOFF_S_MAX, next_state
 from .poller import Poller
 from .scanner import Receiver
 
@@ -112,7 +112,30 @@ class Relay:
         self._receiver = Receiver()
         self._log = ThrottledLog()
         self._last_error = ""
-        """The last database error, so that it is logged only once."""
+        """Why the last poll has failed; "" if it has not."""
+        self._polled_at: float | None = None
+        """When the last poll ended; None unless it is running."""
+        self._last_attempts = dict.fromkeys(("kafka", "rabbitmq"), (0.0, SUCCESS))
+        """When the last attempt for each kind of broker ended, and how."""
+
+    def problem(self) -> str:
+        """Return what keeps it from working now, in one line, or "" if nothing does. Use it for a probe.
+
+        That is its database, its broker or, for a consumer, that no thread is free for the function. Messages
+        that keep failing are listed by `status` instead. Any thread may call this, and it never blocks.
+        """
+        now, polled_at = time.monotonic(), self._polled_at
+        if polled_at is None:
+            return "it is not running"
+        if error := self._last_error:
+            return f"the database has failed: {error}"
+        if now - polled_at > self._poll_s + self._timeout_s:
+            return f"the database has not answered for {now - polled_at:.0f} s, or the event loop is blocked"
+        for ended_at, result in self._last_attempts.values():
+            may_be_retried = now - ended_at < BACKOFF_S_MAX + self._timeout_s  # or it was dropped
+            if result != SUCCESS and may_be_retried:
+                return f"the broker has not taken the last message: {printable(result.reason)}"
+        return ""
 
     async def __aenter__(self) -> Self:
         self._stopped = asyncio.Event()
@@ -152,6 +175,7 @@ class Relay:
 
         Database errors are logged and retried, not raised.
         """
+        self._polled_at = time.monotonic()
         delivery = Delivery(self._timeout_s, self._brokers, self._credentials)
         thread = DaemonThread("outbox database")
         stopping = asyncio.create_task(stopped.wait())
@@ -164,6 +188,7 @@ class Relay:
             else:
                 logger.warning("the relay stops before its database has answered. Its leases will expire")
         finally:
+            self._polled_at = None
             stopping.cancel()
             working.cancel()
             thread.shutdown()
@@ -180,6 +205,7 @@ class Relay:
                 except Exception as error:  # the results are written later, or their leases expire
                     claimed, pause_s = [], self._poll_s
                     self._log_error(error)
+                self._polled_at = time.monotonic()
                 for message in map(self._with_settings, claimed):
                     running[asyncio.create_task(self._deliver(delivery, message))] = message
                 if not stopping.done():
@@ -192,6 +218,7 @@ class Relay:
                     message, results = running.pop(task), task.result()
                     poller.finish(message, *results)
                     self._log_failure((message, *message.successors)[len(results) - 1], results[-1])
+                    self._note_broker(message, results[-1])
         finally:
             for task in running:
                 task.cancel()
@@ -221,11 +248,21 @@ class Relay:
         begins_reversal = state == REVERSING and message.state != REVERSING
         if result.verdict is Verdict.SUCCEEDED or (result.verdict is Verdict.REFUSED and begins_reversal):
             return
-        subject = tuple(message.url.split("/")[:3]), message.state, state, result.verdict
-        self._log.warn(subject, f"message %s {_AFTER_FAILURE[state]}: %s", message.id, result.reason)
+        origin = (type(result.error), result.place) if result.error else tuple(message.url.split("/")[:3])
+        subject, text = (
+            (origin, message.state, state, result.verdict),
+            f"message %s {_AFTER_FAILURE[state]}: %s",
+        )
+        is_bug = result.error is not None and result.verdict is Verdict.FAILED
+        level = logging.ERROR if is_bug else logging.WARNING  # error trackers report only the former
+        self._log.warn(subject, text, message.id, result.reason, level=level, error=result.error)
+
+    def _note_broker(self, message: Message, result: AttemptResult) -> None:
+        if (scheme := message.url.partition("://")[0]) in self._last_attempts:
+            self._last_attempts[scheme] = time.monotonic(), result
 
     def _log_error(self, error: Exception) -> None:
-        problem = f"{type(error).__name__}: {redact(str(error).partition(chr(10))[0])}"
+        problem = first_line(error)
         if problem != self._last_error:
             self._last_error = problem
             logger.warning("the outbox's database failed, and the relay will retry: %s", problem)

@@ -12,7 +12,9 @@ ways:
 The sweep runs without pauses only at the start, after a burst, and while a destination has run out of
 candidates. Otherwise it takes a small share of the time, however many rows wait for a dead destination.
 
-A message that a consumer has received is left to the processes that run it on the same source.
+A message that a consumer has received is left to the processes that run it on the same source. If its
+lease has expired twice in a row, it may be what ends them. Such suspects go one at a time, and the one that
+was attempted longest ago goes first. So all others get through, and only the culprit stays stuck.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from ...databases.statements import listed, markers
 from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
 from ..table import now_ms, payload_bytes
 from ..throttled_log import ThrottledLog
-from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue, Route
+from .fairness import SHARE_BYTES, SLOT, URL_SHARES, Candidate, FairQueue, Route
 
 PAUSE_S_MIN: Final = 0.04
 """The pause after a new message. It grows with the time since then, up to the poll interval."""
@@ -39,6 +41,11 @@ PAUSE_FACTOR: Final = 20
 """After each page, the sweep pauses this many times as long as the page took, up to the poll interval."""
 _IGNORED_MAX: Final = 10_000
 """Most of these rows were claimed by other relays, and need not be remembered."""
+
+INTERRUPTED: Final = (
+    "its last attempt left no result: the process has ended, or was cut off from the database"
+)
+"""The reason of a received message whose lease has expired."""
 
 _IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
 """All columns of the index, or MySQL would sort."""
@@ -53,8 +60,14 @@ class _Row(NamedTuple):
     id: str
     key: str
     is_retry: bool
+    interruptions: int
+    """How many of its last attempts have left no result, up to two. It counts only for received messages."""
     size: int
     """That of the payload, unless it goes over HTTP."""
+
+    @property
+    def is_suspect(self) -> bool:
+        return self.interruptions == 2
 
     @property
     def has_key(self) -> bool:
@@ -183,14 +196,12 @@ class Scanner:
 
     def _offer(self, rows: Iterable[_Row]) -> None:
         now_unix_ms, now = now_ms(), time.monotonic()
-        for row in sorted(rows):
+        for row in sorted(rows, key=lambda row: (row.due_unix_ms if row.is_suspect else 0, row.number)):
             if row.due_unix_ms > now_unix_ms or self._ignored_until.get(row[:2], 0.0) >= now:
                 continue
             url, consumer = _from_hex(row.url), consumer_of(_from_hex(row.id))
             if self._may_deliver(consumer, url):
-                self._queue.put(
-                    Candidate(row.number, row.due_unix_ms, url, row.is_retry, self._cost(row, url))
-                )
+                self._queue.put(_candidate(row, url))
                 self._found_at = self._found_at if row.is_retry else now
             elif now_unix_ms - row.due_unix_ms > UNATTENDED_MS:
                 text = "messages of the consumer %s wait for a process that runs it on their topic or queue"
@@ -201,10 +212,18 @@ class Scanner:
             return url == self._own_url
         return consumer in ("", self._receiver.name) or url == UNREADABLE_URL  # 0.10.0 stored no source
 
-    def _cost(self, row: _Row, url: str) -> int:
-        """Return the share of a slot that a message takes. A retry goes alone, and may be a call."""
-        is_cheap = not row.is_retry and url.startswith(("kafka://", CONSUMER_SCHEME))
-        return min(row.size // SHARE_BYTES + 1, SLOT) if is_cheap else SLOT
+
+def _candidate(row: _Row, url: str) -> Candidate:
+    """A retry takes a whole slot, since it goes without successors, and may be a call."""
+    is_interrupted = bool(row.interruptions)
+    is_retry = row.is_retry or is_interrupted
+    if row.is_suspect:
+        cost = URL_SHARES
+    elif is_retry or not url.startswith(("kafka://", CONSUMER_SCHEME)):
+        cost = SLOT
+    else:
+        cost = min(row.size // SHARE_BYTES + 1, SLOT)
+    return Candidate(row.number, row.due_unix_ms, url, is_retry, cost, is_interrupted)
 
 
 async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
@@ -212,6 +231,8 @@ async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
     texts = ", ".join(f"{in_hex.format(name)} AS hex_{name}" for name in ("url", "id", "message_key"))
     rows = await database.select(
         f"SELECT number, due_unix_ms + 0 AS due, {texts}, reason <> '' AS is_retry,"  # noqa: S608 - no values
+        f" CASE WHEN lease = '' OR SUBSTR(url, 1, {len(CONSUMER_SCHEME)}) <> '{CONSUMER_SCHEME}' THEN 0"
+        f" WHEN reason = '{INTERRUPTED}' THEN 2 ELSE 1 END AS interruptions,"
         f" CASE WHEN SUBSTR(url, 1, 4) = 'http' THEN 0 ELSE {payload_bytes(database)} END AS size"
         f" FROM quorumlog_outbox WHERE {condition}",
         *values,
