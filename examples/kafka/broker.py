@@ -11,6 +11,8 @@ from confluent_kafka import Producer
 
 mock = Producer({"test.mock.num.brokers": 1, "log_level": 0})
 [broker] = mock.list_topics(timeout=30).brokers.values()
+mock.produce("orders", '{"id": 1, "yuan": 6}', headers={"message-id": "order-1"})  # which creates the topic
+mock.flush()
 
 
 async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""A consumer of Kafka that is written by hand: it adds the shop's orders to a ledger."""
+"""A consumer of Kafka that is written by hand: it adds orders to a ledger."""
 
 import json
 import os

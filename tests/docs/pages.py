@@ -19,7 +19,12 @@ EXAMPLES = {
     for path in sorted((ROOT / directory).rglob("*.py"))
 }
 
-FULL_TRANSLATIONS = ("README.zh.md", "docs/raft/how-it-works.zh.md", "docs/raft/semi-sync.zh.md")
+FULL_TRANSLATIONS = (
+    "README.zh.md",
+    "docs/raft/how-it-works.zh.md",
+    "docs/raft/semi-sync.zh.md",
+    "docs/transactions/kafka.zh.md",
+)
 """These have the same steps as their English pages, so only those are run."""
 
 _BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)

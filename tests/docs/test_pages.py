@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
@@ -15,6 +16,7 @@ from tests.docs.pages import FULL_TRANSLATIONS, Command, Page, Step, runnable_pa
 from tests.docs.reader import reading
 from tests.support import ROOT
 from tests.support.servers import Postgres, Server
+from tests.support.servers.kafka import Kafka
 
 ACTIVATE = Command("source .venv/bin/activate")
 BRIEF_BENCH = "--rounds 1 --duration 2 --in-flight 4 --timeout 60"
@@ -33,9 +35,13 @@ def with_flags(steps: Iterable[Step], **flags: str) -> Iterator[Step]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.path)
-def test_page(page: Page, tmp_path: Path, servers: Callable[[Any], Server]) -> None:
+def test_page(page: Page, tmp_path: Path, servers: Callable[[Any], Any]) -> None:
     # PostgreSQL refuses to run as root, which tests may be. So pages start it in an `sh` block.
     variables = new_database(servers(Postgres), page) if "PGHOST" in page.text else {}
+    if "confluent_kafka.admin" in page.text:  # the mock broker cannot create topics
+        variables["QUORUMLOG_KAFKA"] = servers(Kafka).address
+    if "outside the clone" in page.text:  # where the project's settings do not apply
+        variables["PYTEST_ADDOPTS"] = f"--config-file={os.devnull} --rootdir=."
     with reading(tmp_path, variables) as reader:
         if not page.is_readme:
             reader.follow([Command("./cluster.sh start"), ACTIVATE])

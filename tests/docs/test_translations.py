@@ -7,7 +7,7 @@ import pytest
 from tests.docs.pages import FULL_TRANSLATIONS, Command, Page
 
 
-@pytest.mark.parametrize("page", ["docs/raft/how-it-works", "docs/raft/semi-sync"])
+@pytest.mark.parametrize("page", ["docs/raft/how-it-works", "docs/raft/semi-sync", "docs/transactions/kafka"])
 def test_the_code_blocks_are_the_same(page: str) -> None:
     assert Page.read(f"{page}.zh.md").blocks() == Page.read(f"{page}.md").blocks()
 
