@@ -11,6 +11,7 @@ from random import Random
 from unittest.mock import patch
 
 from quorumlog import outbox
+from quorumlog.outbox.brokers.interface import Transport
 from quorumlog.outbox.brokers.workflows import START_URL, WorkflowRequests
 from quorumlog.outbox.relay import leases, poller
 from quorumlog.outbox.relay.delivery import Delivery
@@ -86,7 +87,7 @@ class Outbox:
             self._history.fail("outbox", f"the start of {gid} has left the outbox, and it has not begun")
 
 
-class RelayProcess(ClientProcess):
+class RelayProcess(ClientProcess, Transport):
     """It is also the relay's transport, which checks each delivery and injects faults around it."""
 
     def __init__(self, simulation, name):
