@@ -18,7 +18,7 @@ from setuptools import find_packages, setup
 _SERVER = ["ngrpc*", "raft*", "kvstore*", "coordinator*", "quorumlog_server*", "quorumlog_cli*"]
 _LIBRARY = "packages/client"
 """The library for services. This distribution includes it, since it is not published to depend on."""
-_MANUAL = {f"quorumlog_cli.{directory}": directory for directory in ("docs", "design", "deploy", "examples")}
+_MANUAL = {f"quorumlog_cli.{each}": each for each in ("docs", "design", "deploy", "examples", "proto")}
 """What `quorumlog manual` prints."""
 
 _LINK = re.compile(r"\[([^]\n]*)\]\((?!https?://)([^)\s]+)\)")

@@ -3,11 +3,13 @@
 //   npm ci && node bank.mjs
 //
 // PGHOST, PGUSER and PGDATABASE name its database, and QUORUMLOG_COORDINATOR any cluster but the local one.
+// QUORUMLOG_COORDINATOR_TOKEN has the token, if the cluster needs one. Then try:
+//
+//   curl http://127.0.0.1:8098/transfer -d '{"id": "t1", "from": "alice", "to": "bob", "euros": 3}'
 //
 // POST /withdraw, /deposit             a saga's actions, with the payload {"account": "alice", "euros": 3}
 // POST /undo_withdraw, /undo_deposit   their compensations
-// POST /transfer                       {"id": "t1", "from": "alice", "to": "bob", "euros": 3}: withdraws in a
-//                                      local transaction, and deposits by a message if that commits
+// POST /transfer                       withdraws locally, and deposits by a message if that commits
 // GET  /check_back                     tells the coordinator whether that transaction has committed
 
 import { once } from "node:events";
@@ -18,7 +20,11 @@ import { Refused, checkBack, commitForMessage, createTable, handleCall, pool } f
 
 const PORT = Number(process.env.PORT ?? 8098);
 const COORDINATORS = (process.env.QUORUMLOG_COORDINATOR ?? "http://127.0.0.1:36789").split(",");
-const MAX_BODY_BYTES = 64 * 1024;
+const TOKEN = process.env.QUORUMLOG_COORDINATOR_TOKEN;
+const MAX_BODY_BYTES = 2 * 1024 * 1024; // more than a whole request to the coordinator may have
+
+// fetch refuses such a URL, with an error that quotes it.
+if (COORDINATORS.some((url) => url.includes("@"))) throw new Error("put the token into its own variable");
 
 class BadRequest extends Error {}
 
@@ -66,10 +72,11 @@ async function transfer(query, body) {
   if (prepared.status === 409) {
     if (prepared.body.reason === "id_taken") throw new Refused("the id belongs to another transaction");
     if (["submitted", "succeed"].includes(prepared.body.status)) return { status: 200, body: null };
-    throw new Refused("the message has already failed");
+    if (prepared.body.may_be_committed === false) throw new Refused("the message has already failed");
+    return { status: 502, body: { message: "it may be half done: do not repeat it under a new id" } };
   }
-  if (prepared.status === 400) throw new BadRequest(prepared.body.message);
-  if (prepared.status !== 200) throw new Error(`prepare: ${prepared.body.message ?? prepared.status}`);
+  if (prepared.status === 503) throw new Error(prepared.body.message);
+  if (prepared.status !== 200) throw new BadRequest(`the coordinator says: ${prepared.body.message}`);
 
   try {
     await commitForMessage(gid, async (db) => {
@@ -101,9 +108,10 @@ async function askCoordinator(name, message) {
     const url = `${COORDINATORS[attempt % COORDINATORS.length]}/api/dtmsvr/${name}`;
     try {
       const body = JSON.stringify(message);
-      const response = await fetch(url, { method: "POST", body, signal: AbortSignal.timeout(5000) });
+      const headers = TOKEN ? { authorization: `Bearer ${TOKEN}` } : {};
+      const response = await fetch(url, { method: "POST", headers, body, signal: AbortSignal.timeout(5000) });
       const result = { status: response.status, body: await response.json() };
-      if (result.status !== 425 && result.status < 500) return result;
+      if (![423, 425, 429].includes(result.status) && result.status < 500) return result;
     } catch (error) {
       console.error(`${name}: ${error.cause?.message ?? error.message}`);
     }

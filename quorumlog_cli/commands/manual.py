@@ -33,13 +33,14 @@ examples:
 
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 _FILES: Final = _PACKAGE if os.path.isdir(os.path.join(_PACKAGE, "docs")) else os.path.dirname(_PACKAGE)
-"""Where docs/, design/, deploy/ and examples/ are: in this package once installed, beside it in a clone."""
+"""Where the folders below are: in this package once installed, beside it in a clone."""
 
 _FOLDERS: Final = ("raft", "store", "transactions", "workflows", "operations", "reference", "upgrades")
 _PATTERNS: Final = (
     ("docs", "*.md"),
     *(("docs", f"{folder}/*.md") for folder in _FOLDERS),
     ("docs", "*/*.json"),
+    ("proto/coordinator/pb", "dtm.proto"),
     ("deploy", "*"),
     ("docs/examples", "*.py"),
     ("examples", "**/*.py"),
@@ -142,7 +143,12 @@ def deploy_path(name: str) -> str:
 def _find(page: str, pages: dict[str, str]) -> str:
     """Return the path of a page, given its name, a former name, or the target of a link to it."""
     name = page.partition("#")[0].lstrip("./")
-    name = name.removeprefix("docs/").removeprefix("examples/").removesuffix(".md")
+    name = (
+        name.removeprefix("docs/")
+        .removeprefix("examples/")
+        .removeprefix("proto/coordinator/pb/")
+        .removesuffix(".md")
+    )
     paths = pages | dict(_unlisted_pages())
     names = {os.path.basename(each): each for each, path in pages.items() if path.endswith((".md", ".json"))}
     names |= _FORMER_NAMES | {each: each for each in paths}

@@ -27,7 +27,7 @@ def test_the_list_names_every_page_and_example_file() -> None:
     ]
     names = [re.sub(r"^(docs/examples|docs|deploy|examples)/|\.md$", "", file) for file in files]
     assert {"install", "operations/members", "shop.py", "saga/stock.py", "job_queue.py"} <= set(names)
-    assert sorted(listed) == sorted(names)
+    assert sorted(listed) == sorted([*names, "dtm.proto"])
 
 
 @pytest.mark.parametrize(

@@ -257,6 +257,17 @@ async def test_a_sender_that_refuses(bank, client, order, reason):
     assert await bank.transfer(**order) == (409, {"message": "the message has already failed"})
 
 
+async def test_a_stopped_transfer_is_not_reported_as_refused(bank, client):
+    with bank.holding(IN_COMMIT):
+        transfer = asyncio.create_task(bank.transfer())
+        await until(lambda: bank.transactions("msg", "advisory"))
+        assert (await post(f"http://{client.address}/v1/transactions/{client.gid}/stop", {}))[0] == 200
+    await transfer
+    order = {"id": client.gid, "from": "alice", "to": "bob", "euros": 3}
+    async with aiohttp.request("POST", f"{bank.url}/transfer", json=order) as response:
+        assert (response.status, bank.balances()) == (502, MONEY_LOST)
+
+
 async def overtake_sender(bank, point):
     """Hold a sender until the coordinator checks back. Return the status of the sender's response, that of
     the message, and the balances."""
@@ -305,7 +316,7 @@ async def test_bad_requests_change_nothing(bank):
         assert (await bank.call("/withdraw", "action", payload, branch_id=number))[0] == 409
     assert (await bank.call("/undo_withdraw", "cancel"))[0] == 400
     assert (await bank.call("/withdraw", "action", gid="g" * 129))[0] == 400
-    assert (await bank.call("/withdraw", "action", "x" * 100_000))[0] == 400
+    assert (await bank.call("/withdraw", "action", "x" * 100_000, branch_id="long"))[0] == 409
     assert (await post(f"{bank.url}/withdraw", FROM_ALICE))[0] == 400
     no_record = {"message": "the barrier has no record of this action"}
     assert await bank.call("/withdraw", "action", action_done=1) == (409, no_record)

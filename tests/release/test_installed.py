@@ -69,7 +69,8 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
         run(program, "cluster", "wipe", **there)
     assert "revision 2" in run(program, "snapshot", "restore", "backup.snap", **there)
     assert run(program, "manual", **there) == quorumlog("manual").text
-    for path in "docs/operations/members.md", "docs/examples/job_queue.py", "examples/saga/order.py":
+    pages = "docs/operations/members.md", "docs/examples/job_queue.py", "examples/saga/order.py"
+    for path in *pages, "examples/node/bank.mjs", "proto/coordinator/pb/dtm.proto":
         assert run(program, "manual", path, **there) == (ROOT / path).read_text()
 
 
