@@ -56,7 +56,7 @@ def as_text(times: Times) -> str:
         bars = (("#" * -(-binned[name][index] // per_mark)).ljust(bar) for name in names)
         rows.append([f"{index * width:,} to {(index + 1) * width:,}", *bars])
     lines = [line.rstrip() for line in columns(rows).splitlines()]
-    return "\n".join([*lines, f"# is {per_mark} round{'s' * (per_mark > 1)}"])
+    return "\n".join([*lines, f"# is {per_mark} round{'s' if per_mark > 1 else ''}"])
 
 
 def draw(figure: Figure, times: Times, title: str) -> None:

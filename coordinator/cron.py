@@ -106,7 +106,7 @@ def _check_form(text: str, fields: Sequence[str]) -> None:
         known = ", ".join([*_NICKNAMES, *_SYNONYMS])
         raise ValueError(f"{text!r} is not one of {known}, or an interval such as `@every 10m`")
     if len(fields) != len(_FIELDS):
-        advice = "Leave out seconds, years and commands. " * (len(fields) > len(_FIELDS))
+        advice = "Leave out seconds, years and commands. " if len(fields) > len(_FIELDS) else ""
         raise ValueError(
             f"{text!r} does not have five fields: {', '.join(_FIELDS)}. {advice}`@daily` and `@every 10m`"
             " also work"

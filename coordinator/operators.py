@@ -19,5 +19,5 @@ class Operator(NamedTuple):
         """Return the next entry of the timeline, to be stored with the change of the transaction."""
         transaction.attempts += 1
         number, now = transaction.attempts, transaction.updated_unix_ms
-        detail = f"by {self.name}" + f": {self.reason}" * bool(self.reason)
+        detail = f"by {self.name}" + (f": {self.reason}" if self.reason else "")
         return Attempt(number, "", action, node, 0, now, 0, Result.DONE, detail=detail)

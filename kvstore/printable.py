@@ -39,7 +39,8 @@ def printable_json(line: str) -> str:
 
 def abbreviated(data: bytes, bytes_max: int) -> str:
     """Return the beginning of a key or a value as one printable line. "..." marks a cut."""
-    return printable(data[:bytes_max].decode(errors="surrogateescape")) + "..." * (len(data) > bytes_max)
+    text = printable(data[:bytes_max].decode(errors="surrogateescape"))
+    return f"{text}..." if len(data) > bytes_max else text
 
 
 def _escaped(match: re.Match[str]) -> str:

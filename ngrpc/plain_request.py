@@ -79,7 +79,8 @@ class PlainRequest(asyncio.Transport):
         data = b"".join(iter(self._stream.take, None))
         self._is_received = self._stream.is_ended
         if self._is_chunked:
-            data = (b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + b"0\r\n\r\n" * self._is_received
+            chunk = b"%x\r\n%b\r\n" % (len(data), data) if data else b""
+            data = chunk + b"0\r\n\r\n" if self._is_received else chunk
         if data:
             self._protocol.data_received(data)
 

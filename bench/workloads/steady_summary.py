@@ -88,7 +88,8 @@ def _warnings(phase: dict[str, Any]) -> Iterator[str]:
     for system, figures in phase["figures"].items():
         where = f"{phase['name']}: {system}"
         for error in figures["errors"]:
-            yield f"{where} had {error['count']:,} error{'s' * (error['count'] > 1)} of {error['reason']}"
+            errors = "errors" if error["count"] > 1 else "error"
+            yield f"{where} had {error['count']:,} {errors} of {error['reason']}"
         if figures["elections"]:
             reason = figures.get("leader_reason")
             yield f"{where} held an election" + (f". The new leader leads because {reason}" if reason else "")

@@ -77,7 +77,7 @@ def as_text(report: dict[str, Any]) -> str:
             best, worst = (f"{mean[end]['ratio']:.2f} ({mean[end]['workload']})" for end in ("best", "worst"))
             paragraphs.append(
                 f"By {MEASURES[measure]}: geometric mean {mean['geometric_mean']:.2f} of {mean['count']} "
-                f"workload{'s' * (mean['count'] > 1)}, best {best}, worst {worst}."
+                f"workload{'s' if mean['count'] > 1 else ''}, best {best}, worst {worst}."
             )
     return "\n\n".join([*paragraphs, *(f"WARNING: {warning}" for warning in report["warnings"])])
 

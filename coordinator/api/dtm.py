@@ -191,7 +191,7 @@ class Transactions:
         coordinator = self._coordinator
         if patience is None:
             return await coordinator.wait(gid, wait_s)
-        async with patience.lasting():
+        async with patience.cancel_scope():
             found = await coordinator.wait(gid, wait_s)
             while not found.is_decided and await coordinator.is_advancing(gid):
                 found = await coordinator.wait(gid, WAIT_S)

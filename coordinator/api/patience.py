@@ -22,7 +22,7 @@ class Patience:
         self._has_ended = True
 
     @asynccontextmanager
-    async def lasting(self) -> AsyncIterator[None]:
+    async def cancel_scope(self) -> AsyncIterator[None]:
         """Cancel the block when the patience ends. The code after the block then goes on."""
         with suppress(TimeoutError):
             async with asyncio.timeout(0 if self._has_ended else self._limit_s) as self._timeout:

@@ -204,7 +204,7 @@ def _describe(rewind: Rewind) -> Iterator[str]:
 
 def _named(steps: Sequence[Entry]) -> str:
     named = ", ".join(f"{step.id} ({redact(_name(step))})" for step in steps[:NAMED_MAX])
-    return named + f", and {len(steps) - NAMED_MAX} more" * (len(steps) > NAMED_MAX)
+    return named + (f", and {len(steps) - NAMED_MAX} more" if len(steps) > NAMED_MAX else "")
 
 
 def _name(step: Entry) -> str:

@@ -308,7 +308,7 @@ class _Reader:
         if kind == "done":
             step.result = data
         elif kind != "undone":
-            step.reason, step.error = data, entry.error * (kind == "failed")
+            step.reason, step.error = data, entry.error if kind == "failed" else ""
         if entry.origin == "workflow":
             step.child = self._child_at.get(entry.id, "")
 

@@ -23,7 +23,7 @@ def with_steps(
         own = [*_attempts(step, is_hidden=is_hidden)]
         if own:
             ops = urls.setdefault(step.key.branch_id, {"compensate": step.undo} if step.undo else {})
-            ops[step.key.op] = step.name or step.type * (step.type == "sleep")
+            ops[step.key.op] = step.name or ("sleep" if step.type == "sleep" else "")
             calls[step.key] = _call(step, own[-1].result)
             attempts += own
     branches = [*workflow.branches, *(Branch(branch_id, urls[branch_id]) for branch_id in sorted(urls))]

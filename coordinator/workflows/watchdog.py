@@ -76,7 +76,7 @@ class Watchdog:
             for function, gids, why in (*unserved, *((*each, _TOO_NEW) for each in service.too_new())):
                 since_s = self._unserved_since_s[name, function] = before.get((name, function), now_s)
                 is_due = now_s - since_s >= (UNSERVED_S if has_workers else NO_WORKER_S)
-                found |= dict.fromkeys(islice(gids, FLAGGED_MAX), why * is_due)
+                found |= dict.fromkeys(islice(gids, FLAGGED_MAX), why if is_due else "")
         return found
 
     async def _flag(self, gid: str, why: str) -> None:

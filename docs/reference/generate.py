@@ -220,7 +220,7 @@ def setting(option: Option) -> Iterator[str]:
     text, _, default = option.help.partition(" (default: ")
     default = f"`{option.default}`" if option.default else default.removesuffix(")")
     yield f"#### `{flag_of(option)}`"
-    yield paragraph(capitalized(text) + "." * (not text.endswith(".")))
+    yield paragraph(capitalized(text) + ("" if text.endswith(".") else "."))
     yield items([f"Variable: {option.env}", *([f"Default: {default}"] if default else [])])
 
 

@@ -27,8 +27,8 @@ def paragraph(text: str, *, is_item: bool = False) -> str:
     return textwrap.fill(
         text,
         WIDTH,
-        initial_indent="* " * is_item,
-        subsequent_indent="  " * is_item,
+        initial_indent="* " if is_item else "",
+        subsequent_indent="  " if is_item else "",
         break_long_words=False,
         break_on_hyphens=False,
     ).replace(_NO_BREAK, " ")

@@ -266,4 +266,4 @@ def _described(command: AuthCommand) -> str:
     [(field, request)] = command.ListFields()
     names = (repr(value) for _, value in request.ListFields() if isinstance(value, str))
     has_no_password = isinstance(request, Credentials) and not request.password_hash
-    return " ".join((field.name.replace("_", " "), *names)) + " (no password)" * has_no_password
+    return " ".join((field.name.replace("_", " "), *names)) + (" (no password)" if has_no_password else "")

@@ -75,8 +75,8 @@ def _how_to_resize(cluster: Cluster, size: int) -> str:
     change = f"add {size - now}" if size > now else f"remove {now - size}"
     command = f"{program} add" if size > now else f"{program} remove NODE"
     return (
-        f"the cluster in {cluster.directory} has {now} node{'s' * (now > 1)}, not {size}. To keep its data, "
-        f"{change} with `{command}`. To start over, delete it with `{program} wipe`"
+        f"the cluster in {cluster.directory} has {now} node{'s' if now > 1 else ''}, not {size}. To keep its "
+        f"data, {change} with `{command}`. To start over, delete it with `{program} wipe`"
     )
 
 

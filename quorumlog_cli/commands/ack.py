@@ -482,7 +482,8 @@ def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> It
         return
     awaited = [f"the rule {rule}" for rule in settings.rules or ()]
     if settings.replicas:
-        awaited.insert(0, f"{settings.replicas} replica{'s' * (settings.replicas > 1)} besides the leader")
+        noun = "replicas" if settings.replicas > 1 else "replica"
+        awaited.insert(0, f"{settings.replicas} {noun} besides the leader")
     member = "A voter or learner" if settings.counts_learners else "A voter"
     stage = "has applied the write" if settings.stage == "applied" else "has the write on disk"
     yield f"Each write waits for {' and '.join(awaited)}. {member} counts once it {stage}."

@@ -53,7 +53,7 @@ def diagnose_workers(facts: Facts) -> Iterator[Finding]:
 
 def _names(functions: Sequence[Unserved]) -> str:
     names = ", ".join(each.function or "its workflows" for each in functions[:FUNCTIONS_MAX])
-    return names + " and more" * (len(functions) > FUNCTIONS_MAX)
+    return names + (" and more" if len(functions) > FUNCTIONS_MAX else "")
 
 
 def _consequence(functions: Sequence[Unserved], queued: int) -> str:

@@ -151,7 +151,7 @@ class Request:
 
 def listed(items: Sequence[str]) -> str:
     """Join the first few items with commas."""
-    return ", ".join([*items[:KEYS_SHOWN], *["..."] * (len(items) > KEYS_SHOWN)])
+    return ", ".join([*items[:KEYS_SHOWN], "..."] if len(items) > KEYS_SHOWN else items)
 
 
 def written_by(*messages: Message) -> list[Keys]:

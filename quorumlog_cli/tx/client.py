@@ -178,7 +178,7 @@ class CoordinatorClient:
 
     def purge(self, query: Query, *, is_dry_run: bool) -> Json:
         """Purge one page of finished transactions. Raises AskError."""
-        path = f"/v1/purge?{urlencode([*query, *[('dry_run', 'true')] * is_dry_run])}"
+        path = f"/v1/purge?{urlencode([*query, ('dry_run', 'true')] if is_dry_run else [*query])}"
         return self._ask("POST", path, wants="purged", is_idempotent=is_dry_run)  # a copy would miscount
 
     def resume(self) -> Json:

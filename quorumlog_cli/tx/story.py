@@ -163,7 +163,7 @@ def describe_state(transaction: Json) -> str:
     done = sum(call["status"] == "succeed" for call in calls)
     if is_forward and transaction["type"] == "workflow":  # its number of steps is not known in advance
         state = "halted" if _is_halted(transaction) else "going forward"
-        return f"submitted: {state}, {done} step{'s' * (done != 1)} done"
+        return f"submitted: {state}, {done} step{'s' if done != 1 else ''} done"
     direction = "submitted: going forward" if is_forward else "aborting: being rolled back"
     if is_forward and done == len(calls):
         return f"submitted: decided, all {done} steps are done, and follow-up calls are in progress"

@@ -82,14 +82,15 @@ def _members(text: str) -> list[str]:
 def _wait(wait: Json, now: datetime) -> str:
     kind, name = wait["type"], short(wait["name"] or "")
     due = until(parse_time(wait["until"]), now) if wait["until"] else ""
+    timeout = f", which times out {due}" if due else ", without a timeout"
     texts = {
         "retry": f"the next attempt of {name}" + (due and f", {due}"),
         "step": f"{name}, which is running",
         "timer": f"the end of a sleep, {due}",
-        "event": f"the event {name}".rstrip()
-        + (f", which times out {due}" if due else ", without a timeout"),
-        "message": f"a message {name}" + (f", which times out {due}" if due else ", without a timeout"),
-        "lock": f"the lock on {name}" + f", behind {short(', '.join(wait['behind']))}" * bool(wait["behind"]),
+        "event": f"the event {name}".rstrip() + timeout,
+        "message": f"a message {name}" + timeout,
+        "lock": f"the lock on {name}"
+        + (f", behind {short(', '.join(wait['behind']))}" if wait["behind"] else ""),
         "child": f"its child {name}",
         "slot": f"a slot in the queue of {name}",
         "worker": f"a worker that can run {name}",

@@ -34,7 +34,7 @@ def stored_address_of(url: str, *, may_be_https: bool = False) -> str:
     except ValueError as error:
         raise ValueError(f"bad URL {url!r}: {error}") from None
     if parts.scheme != "http" and not (may_be_https and parts.scheme == "https"):
-        raise ValueError(f"bad URL {url!r}: the scheme must be http{' or https' * may_be_https}")
+        raise ValueError(f"bad URL {url!r}: the scheme must be http{' or https' if may_be_https else ''}")
     if not parts.hostname or port is None:
         raise ValueError(f"bad URL {url!r}: it must be http://host:port")
     if parts.path not in ("", "/") or parts.query or parts.fragment or parts.username is not None:

@@ -52,11 +52,12 @@ def abort_and_go_on(context):
         context.abort(StatusCode.DATA_LOSS, "swallowed")
 
 
+CRASHES = 4
 ENDINGS = {
     1: lambda context: context.abort(StatusCode.ABORTED, "aborted"),
     2: lambda context: context.abort(StatusCode.NOT_FOUND, "no such account"),
     3: lambda context: context.set_code(StatusCode.PERMISSION_DENIED),
-    4: lambda context: 1 / 0,
+    CRASHES: lambda context: 1 / 0,
     5: abort_and_go_on,
 }
 """By the account of a request: how its work ends after it has changed the balance."""
@@ -231,7 +232,7 @@ async def test_a_server_that_stops_waits_for_work_within_its_grace_period(bank, 
 
 
 async def test_work_that_fails_after_its_call_is_logged(bank, tmp_path, caplog):
-    async with abandoned_call(bank, tmp_path, "action", account=4) as (server, _, may_end):
+    async with abandoned_call(bank, tmp_path, "action", account=CRASHES) as (server, _, may_end):
         may_end.set()
         await grpc_stop(server, 600)
     assert bank.balance() == START

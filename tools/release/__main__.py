@@ -154,7 +154,7 @@ def describe_checkout() -> str:
         is_changed = bool(run("git", "status", "--porcelain", cwd=ROOT))
     except ReleaseError:
         return "a tree without version control"
-    return f"commit {commit}{' with uncommitted changes' * is_changed}"
+    return f"commit {commit}{' with uncommitted changes' if is_changed else ''}"
 
 
 if __name__ == "__main__":

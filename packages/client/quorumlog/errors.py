@@ -58,9 +58,8 @@ class StepFailed(Exception):
         """The last error, such as "TimeoutError: no result within 5 s"."""
 
     def __str__(self) -> str:
-        return (
-            f"{self.step} has failed after {self.attempts} attempt{'s' * (self.attempts != 1)}: {self.cause}"
-        )
+        attempts = "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"
+        return f"{self.step} has failed after {attempts}: {self.cause}"
 
 
 class TransactionError(Exception):

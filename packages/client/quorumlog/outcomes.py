@@ -75,7 +75,7 @@ def outcomes(
             f"SELECT {_COLUMNS} FROM dtm_barrier"  # noqa: S608 - the names above
             " WHERE (gid, branch_id, op, barrier_id) > (?, ?, ?, ?)"
             " AND NOT (op = 'confirm' AND reason = 'cancel')"  # part of the cancel, and not a call
-            + " AND gid = ?" * bool(gid)
+            + (" AND gid = ?" if gid else "")
             + " ORDER BY gid, branch_id, op, barrier_id LIMIT ?",
             *key,
             *filter(None, [gid]),

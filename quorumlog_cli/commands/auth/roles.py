@@ -107,7 +107,7 @@ def print_role(output: Output, role_name: str, role: Role) -> None:
         for granted, key, range_end in role.permissions:
             if access in granted:
                 is_prefix = range_end != EVERY_KEY_FROM and prefix_range(key) == (key, range_end)
-                text = _keys(key, range_end) + f" (prefix {_text(key)})" * is_prefix
+                text = _keys(key, range_end) + (f" (prefix {_text(key)})" if is_prefix else "")
                 output.line(f"\t{printable(text)}".encode())
 
 

@@ -73,7 +73,7 @@ def _saga_test(saga: Json) -> Iterator[str]:
     for branch, calls in _branches(saga).items():
         action, undo = calls["action"]["url"], calls.get("compensate", {}).get("url", "")
         compensate = f", compensate={undo!r}" if undo else ""
-        note = f"  # {MASK} stands for a masked value" * (MASK in action + undo)
+        note = f"  # {MASK} stands for a masked value" if MASK in action + undo else ""
         yield f"    saga.step({action!r}{compensate}, payload={_payload(calls['action'], branch)!r}){note}"
     yield "    testing.everywhere(saga, fresh=fresh, check=check, services=SERVICES)"
 

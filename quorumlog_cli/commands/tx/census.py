@@ -35,5 +35,5 @@ def _function_row(function: Json) -> tuple[str, ...]:
 
 def _remark(function: Json) -> str:
     if function["unserved"]:
-        return "NO WORKER DEFINES IT" + ", so its schedules start nothing" * bool(function["schedules"])
+        return "NO WORKER DEFINES IT" + (", so its schedules start nothing" if function["schedules"] else "")
     return ", ".join(f"{limit}={function[limit]}" for limit in ("at_once", "per_minute") if function[limit])

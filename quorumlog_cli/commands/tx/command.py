@@ -380,8 +380,8 @@ def _add_repairs(commands: Any) -> None:
         ("done", "mark a call as done by hand", _DONE_HELP),
         ("redirect", "send a call to another URL", _REDIRECT_HELP),
     ):
-        example = f"example:\n  quorumlog tx {name} order-4711 02/action"
-        example += " http://pay2/take" * (name == "redirect") + " --reason 'as agreed with the bank'\n"
+        call = "order-4711 02/action http://pay2/take" if name == "redirect" else "order-4711 02/action"
+        example = f"example:\n  quorumlog tx {name} {call} --reason 'as agreed with the bank'\n"
         parser = _command(
             commands, name, run_done if name == "done" else run_repair, summary, description, example
         )

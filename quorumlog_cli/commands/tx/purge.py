@@ -34,9 +34,11 @@ class _Tally:
     examples: list[str] = field(default_factory=list)
 
     def sentence(self) -> str:
-        examples = ", ".join([*map(short, self.examples), *["..."] * (self.purged > len(self.examples))])
-        what = f"{self.purged} finished transaction{'s' * (self.purged != 1)}"
-        return f"{'would purge' if self.is_dry_run else 'purged'} {what}" + f": {examples}" * bool(examples)
+        examples = ", ".join(map(short, self.examples))
+        more = ", ..." if self.purged > len(self.examples) else ""
+        what = f"{self.purged} finished transaction{'s' if self.purged != 1 else ''}"
+        done = f"{'would purge' if self.is_dry_run else 'purged'} {what}"
+        return f"{done}: {examples}{more}" if examples else done
 
 
 def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:

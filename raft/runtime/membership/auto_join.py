@@ -200,9 +200,8 @@ class JoinRequests:
         dead_voters.propose(change)
         self._driver.wake()
         role = " and ".join(f"in place of {old:x}" for old in sorted(change.removes)) or "as a learner"
-        logger.info(
-            "adding the empty member %r under the id %x, %s", request.name, change.details[0][0], role
-        )
+        new_id, _ = change.details[0]
+        logger.info("adding the empty member %r under the id %x, %s", request.name, new_id, role)
 
 
 async def finish_joining(node: Node, name: str) -> None:

@@ -285,7 +285,7 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         profile = replace(profile, membership=_draw_membership(random))
         environment = random.random()
         if environment < 0.25:
-            profile = changes_meet(profile, random)
+            profile = concurrent_changes(profile, random)
         elif environment < 0.75:
             profile = _changes_succeed(profile, random)
     if random.random() < ENVIRONMENT_SHARE:
@@ -589,7 +589,7 @@ def _states_are_lost(profile: Profile, random: Random) -> Profile:
     return replace(profile, crash_ticks=20.0, write_delay_max=2 * TICK, snapshots=snapshots)
 
 
-def changes_meet(profile: Profile, random: Random) -> Profile:
+def concurrent_changes(profile: Profile, random: Random) -> Profile:
     """For the errata on membership changes (known bug 41): with an even number of voters, a leader that has
     just appended a change is cut off with it, and the next leader is asked for another."""
     core = replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1)

@@ -525,7 +525,7 @@ def ask_owner(run: Run, entry: Entry) -> Decision:
 
 
 def _grown(run: Run, size: int) -> Run:
-    if run.size + size > JOURNAL_BYTES_MAX * (1 + run.is_aborting):
+    if run.size + size > JOURNAL_BYTES_MAX * (2 if run.is_aborting else 1):
         raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB")
     return run._replace(size=run.size + _ENTRY_BYTES + size)
 

@@ -50,7 +50,7 @@ _to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_
 
 _NAMES_MAX: Final = 4_096
 _NAME_CHARACTERS_MAX: Final = 64
-_counting_names: Final[set[str]] = set()
+_kept_names: Final[set[str]] = set()
 """A cache of field names that are not left out. Testing a name takes ten times as long as parsing it."""
 
 
@@ -113,12 +113,12 @@ def _comparable(payload: Payload) -> str:
 
 
 def _without_credentials(fields: dict[str, Any]) -> dict[str, Any]:
-    if _counting_names.issuperset(fields):
+    if _kept_names.issuperset(fields):
         return fields
-    kept = {name: value for name, value in fields.items() if name in _counting_names or not is_left_out(name)}
-    _counting_names.update([name for name in kept if len(name) <= _NAME_CHARACTERS_MAX])
-    if len(_counting_names) > _NAMES_MAX:
-        _counting_names.clear()
+    kept = {name: value for name, value in fields.items() if name in _kept_names or not is_left_out(name)}
+    _kept_names.update([name for name in kept if len(name) <= _NAME_CHARACTERS_MAX])
+    if len(_kept_names) > _NAMES_MAX:
+        _kept_names.clear()
     return kept
 
 

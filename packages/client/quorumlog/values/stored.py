@@ -77,7 +77,7 @@ def from_stored(text: str, annotation: Any) -> Any:
     None is possible whatever the annotation says. This trusts the corrections: it is not for payloads.
     """
     text, corrections = split_stored(text)
-    if corrections and corrections[0][1] == "unconverted":
+    if corrections and _Correction(*corrections[0]).kind == "unconverted":
         annotation = Any
     value = None if text == "null" else from_json(text, annotation)
     for path, kind, detail in reversed(corrections):  # parts before what contains them
@@ -87,7 +87,7 @@ def from_stored(text: str, annotation: Any) -> Any:
 
 def _encode(value: Any, annotation: Any) -> tuple[str, list[_Correction]]:
     """Return the JSON of a value, with each model in its own form, and the corrections for it."""
-    plain = _as_arrived(value)
+    plain = _without_lost(value)
     if any(isinstance(part, float) and not math.isfinite(part) for _, part in walk(plain)):
         raise NotStorable  # a model may write it as null
     text, corrections = to_text(json.loads(json.dumps(plain, default=_own_form))), []
@@ -105,11 +105,11 @@ def _encode(value: Any, annotation: Any) -> tuple[str, list[_Correction]]:
     return text, sorted(corrections, key=lambda each: len(each.path))
 
 
-def _as_arrived(value: Any) -> Any:
+def _without_lost(value: Any) -> Any:
     """Return a value in which each `Lost` is replaced by what it hides."""
     for path, part in walk(value):
         if isinstance(part, Lost):
-            value = replace(value, path, lambda lost: _as_arrived(lost.as_arrived()))
+            value = replace(value, path, lambda lost: _without_lost(lost.as_arrived()))
     return value
 
 

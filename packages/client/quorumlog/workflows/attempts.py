@@ -229,7 +229,7 @@ class Attempts:
             check_refusal(self.execution, self.operation.entry, refusal)
             is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
-            undo = self.operation.entry.undo * is_unsure
+            undo = self.operation.entry.undo if is_unsure else ""
             return {
                 "kind": "refused",
                 "data": text_of(error),

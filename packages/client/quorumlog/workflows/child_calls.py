@@ -271,7 +271,7 @@ class ChildCall:
             if step.kind == "call":
                 await self._execution.until(lambda: caller.operation.is_begun, unless_halted=False)
             else:
-                undo = step.undo * caller.is_undo
+                undo = step.undo if caller.is_undo else ""
                 entry = Entry("request", step.id, verb, self._gid, undo=undo, seen=step.seen)
                 nonce = await self._children.record_request(entry)
         except Gone:

@@ -101,7 +101,7 @@ class Children:
 
     def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
         """Return whether any attempt of a step, or of its compensation, has sent an event or a message."""
-        return (step.id, step.undo * is_undo, "send", "") in self._requests
+        return (step.id, step.undo if is_undo else "", "send", "") in self._requests
 
     def has_run_any(self, step: Entry) -> bool:
         """Return whether a step may have asked for a workflow to be run, in this cluster or in another."""
@@ -161,4 +161,4 @@ class Children:
 
 def _key(request: Entry) -> tuple[str, ...]:
     """A step records each workflow that it starts, but only the first that it signals or cancels."""
-    return request.id, request.undo, request.type, request.name * (request.type == "start")
+    return request.id, request.undo, request.type, request.name if request.type == "start" else ""

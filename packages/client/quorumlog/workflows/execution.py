@@ -724,7 +724,7 @@ class Execution:
     def take_room(self, data: str) -> bool:
         """Return whether the journal has room for a result, and count it then."""
         has_room = len(data) <= DATA_BYTES_MAX and self._bytes + len(data) <= ALL_DATA_BYTES_MAX
-        self._bytes += len(data) * has_room
+        self._bytes += len(data) if has_room else 0
         return has_room
 
     def attempt(self, attempts: Attempts, action: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:

@@ -101,5 +101,6 @@ def hash_of_release_0_4(digest: Digest) -> str:
 def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:
     """Return two different steps as a message shows them: with their origins if they have the same name."""
     is_alike = (recorded.type, recorded.name) == (asked.type, asked.name)
-    before, now = (f"{each.type} {each.name}" + f" ({each.origin})" * is_alike for each in (recorded, asked))
+    form = "{0.type} {0.name} ({0.origin})" if is_alike else "{0.type} {0.name}"
+    before, now = form.format(recorded), form.format(asked)
     return before, now

@@ -77,7 +77,7 @@ def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *,
                     events[entry.name] = json.dumps(json.loads(entry.data)[0])
                     entries.append(Entry("event", name=entry.name, data=events[entry.name]))
             entries.append(entry._replace(seen=len(entries)))
-    end_sleeps(converted["at"] + _CLOCK_SKEW_MS * is_aborting)
+    end_sleeps(converted["at"] + (_CLOCK_SKEW_MS if is_aborting else 0))
     return Legacy(entries, [*timers.values()], events, has_run=converted["start"] > 0)
 
 
