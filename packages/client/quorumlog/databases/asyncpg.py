@@ -74,7 +74,7 @@ class Asyncpg(Borrowed):
             raise RowExists(str(error)) from error
 
     def driver_error(self, error: BaseException) -> BaseException | None:
-        return error if isinstance(error, asyncpg.PostgresError | asyncpg.InterfaceError) else None
+        return error if isinstance(error, asyncpg.PostgresError) else None
 
 
 def recognize(connection: Any) -> Asyncpg | None:

@@ -28,6 +28,10 @@ database detects it. And a service whose threads all wait could not receive the 
 _MYSQL_LOCK_TIMEOUT_S: Final = 50
 """MySQL's default."""
 
+_STATEMENT_TIMEOUT_S: Final = (
+    "NULLIF(EXTRACT(EPOCH FROM CAST(current_setting('statement_timeout') AS interval)), 0)"
+)
+
 SEND_WARNINGS: Final = (
     "CASE WHEN current_setting('client_min_messages') = 'error'"
     " THEN set_config('client_min_messages', 'warning', true) END"
@@ -71,6 +75,8 @@ class Database(ABC):
     """Whether `execute` has changed a row since `transact` began its transaction."""
     semi_sync_role: str | None = None
     """On MySQL, `semi_sync.ROLE` as of the first `ask_primary`; None before that."""
+    deadline_s: float | None = None
+    """How long the caller lets a transaction take, if a wait for a lock must end well before that."""
     _has_limited_lock_waits: bool = False
 
     @property
@@ -97,16 +103,20 @@ class Database(ABC):
         By default, PostgreSQL waits forever, and MySQL for 50 seconds. A transaction calls this before it
         writes, so the same statement evaluates SEND_WARNINGS.
         """
-        if self.is_postgres:
+        wait_s = LOCK_TIMEOUT_S if self.deadline_s is None else min(LOCK_TIMEOUT_S, self.deadline_s / 3)
+        if self.is_postgres:  # where a statement may wait twice: for its turn, and then for the row
+            limit = f"'{wait_s}s'"
+            if self.deadline_s is not None:
+                limit = f"CAST(CEIL(1000 * LEAST({wait_s:f}, {_STATEMENT_TIMEOUT_S} / 3)) AS text)"
             await self.select(
                 "SELECT CASE WHEN current_setting('lock_timeout') = '0'"
-                f" THEN set_config('lock_timeout', '{LOCK_TIMEOUT_S}s', true) END, {SEND_WARNINGS} AS level"
+                f" THEN set_config('lock_timeout', {limit}, true) END, {SEND_WARNINGS} AS level"
             )
         elif self.is_mysql and not self._has_limited_lock_waits:  # MySQL has no SET LOCAL
             limit_s = await self.ask_primary("@@SESSION.innodb_lock_wait_timeout")
             if limit_s == _MYSQL_LOCK_TIMEOUT_S:
                 self._has_limited_lock_waits = True
-                await self.execute(f"SET SESSION innodb_lock_wait_timeout = {LOCK_TIMEOUT_S}")
+                await self.execute(f"SET SESSION innodb_lock_wait_timeout = {max(int(wait_s), 1)}")
 
     async def is_serializable(self) -> bool:
         """Return whether the isolation level is SERIALIZABLE, on PostgreSQL or MySQL."""

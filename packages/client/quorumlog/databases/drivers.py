@@ -66,7 +66,7 @@ def is_closed(connection: Any) -> bool:
         )  # a pool takes it back
     return (
         connection is None
-        or bool(getattr(connection, "closed", False))
+        or getattr(connection, "closed", 0) in (1, 2)
         or not getattr(connection, "open", True)
     )
 

@@ -27,7 +27,7 @@ _SQLITE_LOCKED: Final = ("SQLITE_BUSY", "SQLITE_LOCKED")
 
 def is_outage(database: Database, error: BaseException) -> bool:
     """Return whether a lost connection, a failover or another transaction's lock has led to an exception."""
-    return any(_is_outage(database, each) for each in causes(error))
+    return database.is_closed() or any(_is_outage(database, each) for each in causes(error))
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -42,10 +42,11 @@ def causes(error: BaseException | None) -> Iterator[BaseException]:
 def _is_outage(database: Database, error: BaseException) -> bool:
     if isinstance(error, NotReplicated) or getattr(error, "connection_invalidated", False):  # SQLAlchemy's
         return True
+    if type(error).__name__ == "InternalClientError":  # asyncpg was told of its end between two statements
+        return True
     if (found := database.driver_error(error)) is None:
         return False
     if database.is_sqlite:
         return getattr(found, "sqlite_errorname", "").startswith(_SQLITE_LOCKED)
-    if is_conflict(database, error) or not _CODES.isdisjoint(database.error_codes(error)):
-        return True
-    return database.is_closed() or str(found) == "network error"  # that is all that pg8000 tells
+    is_cut = str(found) == "network error"  # that is all that pg8000 tells
+    return is_cut or is_conflict(database, error) or not _CODES.isdisjoint(database.error_codes(error))

@@ -203,12 +203,58 @@ async def test_the_locks_of_a_batch_end_with_its_timeout(account, sizes):
     assert account.select("SELECT place FROM paid") == [(21,)] and sizes
 
 
+@pytest.mark.parametrize("account", ["psycopg", "asyncpg"], indirect=True)
+@pytest.mark.parametrize(("timeout_s", "statement_timeout"), [(1.5, "0"), (20, "1s")])
+async def test_a_wait_for_a_lock_ends_before_other_timeouts(account, timeout_s, statement_timeout):
+    account.execute("INSERT INTO paid VALUES (0, 0)")
+    options = {"connect": account.source, "timeout_s": timeout_s, "failures_max": 1}
+    with closing(account.connect()) as report:
+        report.execute("SELECT * FROM paid FOR UPDATE")
+        account.execute(f"ALTER ROLE test SET statement_timeout = '{statement_timeout}'")
+        try:
+            pay = sql("UPDATE paid SET place = place + 1")
+            async with consuming(account, Reader(*orders(3, 3)), function=lambda db, _: pay(db), **options):
+                await until(lambda: str(account.status().stuck).count("lock timeout") == 3)
+                report.commit()
+                await until(account.is_done)
+        finally:
+            account.execute("ALTER ROLE test RESET statement_timeout")
+    assert (account.select("SELECT place FROM paid"), account.reversals) == ([(3,)], {})
+
+
+@pytest.mark.parametrize(("error", "state"), [(None, "sent"), (OSError("too late"), "reversed")])
+async def test_the_end_of_a_call_that_has_timed_out_is_what_counts(account, error, state):
+    def pay(cursor, order):
+        calls.append(release.wait(120))
+        if error:
+            raise error
+
+    release, calls = threading.Event(), []
+    async with consuming(account, Reader(*orders(1)), function=pay, timeout_s=0.5, failures_max=1):
+        try:
+            await until(lambda: "has still not returned" in str(account.status().stuck))
+            assert account.states() == ["waiting"]
+        finally:
+            release.set()
+        await until(account.is_done)
+    assert (account.states(), len(calls)) == ([state], 1)
+
+
+async def test_a_backlog_behind_a_function_that_slows_down_is_not_stuck(account, caplog, monkeypatch):
+    monkeypatch.setattr(handlers, "WAIT_S_MAX", 0.01)
+    monkeypatch.setattr(handlers.Handler, "cost", lambda _: 1)  # it claims more than it can begin
+    await consume(account, *orders(40, 40), function=paying(), concurrency=2)
+    assert (len(account.paid()), caplog.text) == (40, "")
+
+
 async def test_it_says_so_if_no_thread_is_free(account, caplog, monkeypatch):
     monkeypatch.setattr(handlers, "WAIT_S_MAX", 0.1)
     release, options = threading.Event(), {"timeout_s": 0.5, "concurrency": 1, "failures_max": 2}
     async with consuming(account, Reader(*orders(2, 2)), function=lambda *_: release.wait(120), **options):
         try:
-            await until(lambda: "no thread was free for 0.1 s: 1 of 1 calls" in str(account.status().stuck))
+            await until(
+                lambda: "no thread is free" in str(account.status().stuck) and "no thread is" in caplog.text
+            )
             await until(lambda: "the function has not returned within 0.5 s" in caplog.text)
         finally:
             release.set()

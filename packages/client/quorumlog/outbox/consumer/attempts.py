@@ -27,7 +27,7 @@ from ...errors import Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
 from ...values import signature_of
-from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
+from ..results import SUCCESS, AttemptResult, Verdict, deferred
 from ..table import ASKING, REASON_CHARACTERS_MAX, Message
 from ..throttled_log import ThrottledLog
 from .inbox import received
@@ -98,14 +98,15 @@ class Function:
 class Series:
     """Consecutive messages of one key. `run` may be in another thread than `outcomes`."""
 
-    def __init__(self, function: Function, messages: Sequence[Message]) -> None:
+    def __init__(self, function: Function, messages: Sequence[Message], timeout_s: float) -> None:
         self.current = messages[0]
         """The message that was begun last."""
         self.began_at = time.monotonic()
         """When that was."""
         self._function = function
         self._messages = messages
-        self._results: list[AttemptResult] = []
+        self._timeout_s = timeout_s
+        self.results: list[AttemptResult] = []
         self._is_called = False
         """Whether the function has been called for the current message."""
 
@@ -118,22 +119,21 @@ class Series:
                 result = await use(self._attempt)
             except Exception as error:  # it got no connection
                 result = self._function.failure(error, Verdict.DEFERRED)
-            self._results.append(result)
+            self.results.append(result)
             if result != SUCCESS or time.monotonic() > until:
                 return
 
-    def outcomes(self, problem: str = "") -> list[Outcome]:
-        """Return the outcome, as that of the only part. `problem` says why `run` has not come to its end."""
-        results = self._results.copy()
-        if problem and len(results) < len(self._messages) and self._messages[len(results)] is self.current:
-            if self._is_called:
-                results.append(failed(problem))
-            else:
-                results.append(deferred("the database has not begun its transaction in time"))
+    def outcomes(self, interruption: AttemptResult | None) -> list[Outcome]:
+        """Return the outcome, as that of the only part. `interruption` says why `run` has not ended."""
+        results = self.results.copy()
+        is_open = len(results) < len(self._messages) and self._messages[len(results)] is self.current
+        if interruption and is_open:
+            late = deferred("the database has not begun its transaction in time")
+            results.append(interruption if self._is_called else late)
         return [Outcome(results)]
 
     async def _attempt(self, database: Database) -> AttemptResult:
-        message = self.current
+        message, database.deadline_s = self.current, self._timeout_s
         barrier = Barrier(message.id, "msg", *message.branch)
         barrier.expects_first_call = message.is_new
         try:

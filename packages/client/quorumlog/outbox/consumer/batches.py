@@ -68,8 +68,8 @@ class Batch:
                 if await use(partial(transact, body=end)):
                     self.why_not_shareable = "the function has committed by itself"
 
-    def outcomes(self, problem: str = "") -> list[Outcome]:
-        """Return the outcome of each part. Why `run` has not come to its end does not matter here."""
+    def outcomes(self, interruption: AttemptResult | None) -> list[Outcome]:
+        """Return the outcome of each part. An interruption is no single message's failure."""
         if not self._is_committed:
             first, *others = map(len, self._results)
             return [Outcome(alone=begun) for begun in (max(first, 1), *others)]
@@ -84,11 +84,14 @@ class Batch:
             raise RuntimeError("a batch is not repeated after a conflict")
         self._has_begun = True
         await database.limit_lock_waits()
-        if database.is_postgres:  # the second setting frees the locks of all if one call hangs
-            idle_ms = ceil(min(self._timeout_s, 24 * 3600) * 1000)
+        if database.is_postgres:  # the timeouts free the locks of all if one call hangs
+            limit_ms = ceil(min(self._timeout_s, 24 * 3600) * 1000)
+            limits = (
+                f"CASE WHEN current_setting('{name}') = '0' THEN set_config('{name}', '{limit_ms}', true) END"
+                for name in ("idle_in_transaction_session_timeout", "statement_timeout")
+            )
             await database.select(
-                f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true) AS locks, set_config("
-                f"'idle_in_transaction_session_timeout', '{idle_ms}', true) AS idle"
+                f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true), {', '.join(limits)}"
             )
         known = await self._barrier.begin(database, [_call(each) for part in self._parts for each in part])
         await database.set_savepoint()

@@ -5,7 +5,8 @@ run at once, each as a `Series` of transactions. If the service lets messages sh
 jobs are divided into a `Batch` for each free thread instead. An asynchronous database has tasks for threads.
 
 A thread cannot be interrupted. So a call that exceeds the timeout keeps its thread until it returns, and its
-message is not attempted again by this process meanwhile.
+message is not attempted again by this process meanwhile. Only its end shows whether it has failed, or has
+merely waited for a lock. So that is what counts, as the result of the message's next attempt.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from ...databases import Database, Source, use
 from ...databases.sources import pool_size
 from ..connections import use_like_a_request
 from ..relay.fairness import DELIVERIES_MAX, URL_SHARES
-from ..results import SUCCESS, AttemptResult, deferred
+from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
 from ..table import Message
 from .attempts import Function, Series
 from .batches import MESSAGES_MAX, Batch
@@ -78,6 +79,8 @@ class Handler:
         self._running: set[asyncio.Task[None]] = set()
         self._overdue: set[str] = set()
         """The ids of the messages whose calls have timed out, and still hold their threads."""
+        self._late_failures: dict[str, AttemptResult] = {}
+        """How such calls have failed, by message id. Some are never fetched, so it has a limit."""
         self._idle_threads: list[io.DaemonThread] = []
         self._duration_s = 0.0
         """A moving average of the time that an attempt takes; 0 before the first."""
@@ -112,6 +115,8 @@ class Handler:
         """Attempt a message and some of its successors, up to the first that does not succeed."""
         if first.id in self._overdue:
             return [self._put_off(first)]
+        if failure := self._late_failures.pop(first.id, None):
+            return [failure]
         job = _Job([first, *first.successors], alone=0 if first.is_new else 1)
         if not self._waiting:
             asyncio.get_running_loop().call_soon(self._start)  # when all jobs of this poll have arrived
@@ -132,8 +137,7 @@ class Handler:
         """Return the result for a message that cannot be attempted now."""
         if message.id in self._overdue:
             return deferred("an earlier call of the function has still not returned")
-        overdue = f"{len(self._overdue)} of {self._concurrency} calls of the function are overdue"
-        return deferred(f"no thread was free for {WAIT_S_MAX:g} s: {overdue}")
+        return deferred(self.problem() or message.reason)  # a backlog alone does not make it stuck
 
     def _stop_sharing(self, reason: str) -> None:
         if self._shares and reason:
@@ -153,7 +157,9 @@ class Handler:
         first = self._waiting[0]
         if first.alone or not self._shares:
             self._waiting.popleft()
-            return [first], Series(self._function, first.messages[: first.alone if self._shares else None])
+            return [first], Series(
+                self._function, first.messages[: first.alone if self._shares else None], self._timeout_s
+            )
         jobs: list[_Job] = []
         parts, room, jobs_max = [], MESSAGES_MAX, ceil(len(self._waiting) / free)
         while room and len(jobs) < jobs_max and not self._waiting[0].alone:
@@ -161,7 +167,7 @@ class Handler:
             parts.append(jobs[-1].messages[:room])
             room -= len(parts[-1])
         if room == MESSAGES_MAX - 1:
-            return jobs, Series(self._function, parts[0])
+            return jobs, Series(self._function, parts[0], self._timeout_s)
         return jobs, Batch(self._function, parts, self._timeout_s)
 
     async def _supervise(self, jobs: Sequence[_Job], work: Series | Batch) -> None:
@@ -172,8 +178,8 @@ class Handler:
                 await asyncio.wait([running], timeout=left_s)
             if not running.done():
                 self._overdue.add(message_id := work.current.id)
-                running.add_done_callback(lambda _: self._overdue.discard(message_id))
-            self._settle(jobs, work, self._problem_of(running), time.monotonic() - began_at)
+                running.add_done_callback(lambda _: self._end_overdue(message_id, work))
+            self._settle(jobs, work, self._interruption(running), time.monotonic() - began_at)
             if not running.done():
                 if self._is_asynchronous:
                     running.cancel()
@@ -181,6 +187,14 @@ class Handler:
                 await asyncio.wait([running])
         finally:
             running.cancel()
+
+    def _end_overdue(self, message_id: str, work: Series | Batch) -> None:
+        self._overdue.discard(message_id)
+        last = work.results[-1] if isinstance(work, Series) and work.results else SUCCESS
+        if last.verdict is Verdict.FAILED and not self._is_asynchronous:
+            if len(self._late_failures) >= URL_SHARES:
+                self._late_failures.clear()
+            self._late_failures[work.current.id] = last
 
     def _launch(self, work: Series | Batch) -> asyncio.Future[None]:
         if self._is_asynchronous:
@@ -200,18 +214,21 @@ class Handler:
     async def _use_in_task(self, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
         return await asyncio.create_task(use(self._connect, body))
 
-    def _problem_of(self, running: asyncio.Future[None]) -> str:
-        """Return why the work has not come to its end; "" if it has."""
+    def _interruption(self, running: asyncio.Future[None]) -> AttemptResult | None:
+        """Return the result for a call that has not come to a proper end; None if the work has."""
         if not running.done():
-            return f"the function has not returned within {self._timeout_s:g} s"
+            timeout = f"the function has not returned within {self._timeout_s:g} s"
+            return failed(timeout) if self._is_asynchronous else deferred(timeout)
         if running.cancelled():
-            return "the function was cancelled"
+            return failed("the function was cancelled")
         error = running.exception()  # such as SystemExit
-        return f"the function has raised {type(error).__name__}" if error else ""
+        return failed(f"the function has raised {type(error).__name__}") if error else None
 
-    def _settle(self, jobs: Sequence[_Job], work: Series | Batch, problem: str, elapsed_s: float) -> None:
+    def _settle(
+        self, jobs: Sequence[_Job], work: Series | Batch, interruption: AttemptResult | None, elapsed_s: float
+    ) -> None:
         """End the jobs that are over, and queue the others again."""
-        outcomes = work.outcomes(problem)
+        outcomes = work.outcomes(interruption)
         if isinstance(work, Batch):
             self._stop_sharing(work.why_not_shareable)
         duration_s = elapsed_s / max(sum(len(each.results) + each.alone for each in outcomes), 1)

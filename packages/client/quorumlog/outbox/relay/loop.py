@@ -6,7 +6,7 @@ import asyncio
 import logging
 import signal
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final, Self
@@ -246,9 +246,14 @@ class Relay:
         """Warn of a failed attempt. An answer that leads to a reversal is no failure."""
         state = next_state(message, result)
         begins_reversal = state == REVERSING and message.state != REVERSING
-        if result.verdict is Verdict.SUCCEEDED or (result.verdict is Verdict.REFUSED and begins_reversal):
+        is_answer = result.verdict is Verdict.REFUSED and begins_reversal
+        if result.verdict is Verdict.SUCCEEDED or is_answer or not result.reason:
             return
-        origin = (type(result.error), result.place) if result.error else tuple(message.url.split("/")[:3])
+        origin: Hashable = tuple(message.url.split("/")[:3])
+        if result.error:
+            origin = type(result.error), result.place
+        elif result.verdict is Verdict.DEFERRED:
+            origin = origin, result.reason[:20]  # enough to tell a consumer's few reasons apart
         subject, text = (
             (origin, message.state, state, result.verdict),
             f"message %s {_AFTER_FAILURE[state]}: %s",
