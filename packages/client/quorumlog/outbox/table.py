@@ -239,9 +239,7 @@ def payload_bytes(database: Database) -> str:
 
 def check_options(url: str, reverse: str, check_back: str, failures_max: int) -> None:
     """Raise ValueError unless these arguments of `add` are valid together."""
-    for each in filter(None, (check_back, reverse)):
-        split_url(each)
-        check_url(each)
+    check_reversal(failures_max, check_back, reverse)
     check_url(url)
     if reverse and (scheme := url.partition("://")[0]) in BROKERS:
         if scheme == "topic":
@@ -254,6 +252,13 @@ def check_options(url: str, reverse: str, check_back: str, failures_max: int) ->
         raise ValueError(
             "reverse and check_back need each other, so that no processed message is compensated"
         )
+
+
+def check_reversal(failures_max: int, *urls: str) -> None:
+    """Raise ValueError unless the limit is positive, and each URL is empty or one of HTTP."""
+    for each in filter(None, urls):
+        split_url(each)
+        check_url(each)
     if failures_max < 1:
         raise ValueError("failures_max must be at least 1")
 

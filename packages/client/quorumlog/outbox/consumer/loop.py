@@ -16,14 +16,13 @@ from ...http import split_url
 from ...io import DaemonThread
 from ..brokers.interface import Record
 from ..connections import use_database
-from ..destinations import check_url
 from ..names import UNREADABLE_URL, check_consumer, consumer_of
 from ..relay import Relay
 from ..relay.delivery import Delivery
 from ..relay.poller import Poller
 from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
 from ..results import AttemptResult
-from ..table import FAILURES_MAX, REVERSING, Message, check_options, printable
+from ..table import FAILURES_MAX, REVERSING, Message, check_options, check_reversal, printable
 from ..throttled_log import first_line
 from .forgetting import Forgetter
 from .handlers import Handler
@@ -115,7 +114,9 @@ class Consumer(Relay):
         if function is None and not isinstance(url, str):
             function, url = url, None
         if function is not None and url is None:
-            _check_options_of_function(reverse, check_back, failures_max)
+            if check_back:
+                raise ValueError("a function needs no check_back: leave it out")
+            check_reversal(failures_max, reverse)
             self._handler, url = (
                 Handler(connect, function, self._timeout_s, concurrency, share_transactions),
                 "",
@@ -257,14 +258,3 @@ class Consumer(Relay):
             self._last_warning = warning
             logger.warning("the consumer %s %s", self._inbox.name, warning)
         await asyncio.sleep(backoff_s(failures, first_s=0.2, max_s=RETRY_S_MAX))
-
-
-def _check_options_of_function(reverse: str, check_back: str, failures_max: int) -> None:
-    """Raise ValueError unless these arguments are valid for a consumer with a function."""
-    if check_back:
-        raise ValueError("a function needs no check_back: leave it out")
-    if reverse:
-        split_url(reverse)
-        check_url(reverse)
-    if failures_max < 1:
-        raise ValueError("failures_max must be at least 1")
