@@ -13,6 +13,7 @@ whatever C is:
 
 So one pass over the events in order, up to C, removes exactly the superseded versions. No event is visited
 twice, and a live key that is never written costs a compaction nothing. (etcd walks all keys each time.)
+Only a pass over much of the history first scans the index, to save seeks (kvstore.mvcc.predecessors).
 `swept` is the cursor of the pass. It is written in the same batch as the removals, so
 
     a crash                    leaves a pass that resumes from where its batches reached the disk
@@ -34,19 +35,20 @@ from kvstore.mvcc.keys import (
     EVENT_TOMBSTONE,
     META_SWEPT,
     SUB_MAX,
-    event_of_index,
     index_prefix,
     key_of_event,
     pack_revision,
     unpack_event_head,
     unpack_header,
 )
+from kvstore.mvcc.predecessors import Predecessors
 from kvstore.mvcc.stubs import file_bytes
 
-SLICE_EVENTS_MAX = 128
-"""Events in a slice, each at most two seeks, three reads and four deletes: 2 ms on a slow machine."""
+SLICE_EVENTS_MAX = 512
+"""Events in a slice. Only first versions, which remove nothing, reach this limit before the next one."""
 SLICE_RECORDS_MAX = 256
-"""Records removed in a slice: a tombstone removes twice as many as a new version."""
+"""Records removed in a slice, two for a new version and four for a tombstone. Each pair takes at most one
+seek: 2 ms in all on a slow machine."""
 SLICE_BYTES_MAX = 256 * 1024
 """Bytes of events read in a slice; at least one event, which a client's request limit bounds."""
 LAST_SLICE_FACTOR = 8
@@ -68,6 +70,8 @@ class SweptSlice(NamedTuple):
     the flush threshold."""
     garbage_bytes: int = 0
     """The size of the removed values that are in value files. `removed` counts only their stubs."""
+    begins_scan: bool = False
+    """Whether the next slices scan the whole index."""
 
 
 def swept_end(compact_revision: int) -> bytes:
@@ -87,17 +91,26 @@ def events_begin(swept: bytes, compact_revision: int) -> int:
 
 
 def sweep_slice(
-    db: Any, swept: bytes, compact_revision: int, through: bytes = b"", *, keeps_deletes: bool = False
+    db: Any,
+    predecessors: Predecessors,
+    swept: bytes,
+    compact_revision: int,
+    through: bytes = b"",
+    *,
+    keeps_deletes: bool = False,
 ) -> SweptSlice:
-    """Remove the next few superseded records in one atomic batch, with the progress in it.
+    """Remove the next few superseded records in one atomic batch, with the progress in it. Before a long
+    sweep, the first slices only fill `predecessors`.
 
     `through`: the packed revision after which key tombstones are still unwritten; empty if none are.
     Call this from the applying thread: a write between the reads here and the batch would be overlooked.
     """
+    end = through or swept_whole(compact_revision)
+    if (scanned := _scan_first(db, predecessors, swept, end)) is not None:
+        return scanned
     superseded: list[tuple[bytes, int]] = []
     deletes: list[bytes] = []
     events = read_bytes = 0
-    end = through or swept_whole(compact_revision)
     bound = EVENT + pack_revision(max(compact_revision, 0), 0)
     is_whole = EVENT + swept < bound
     start = EVENT + swept + b"\x00"
@@ -109,14 +122,17 @@ def sweep_slice(
         for record, event in found:
             events += 1
             start = record + b"\x00"
-            gone = _superseded_by(index, record, event)
+            gone = _superseded_by(index, predecessors, record, event)
             if record >= bound and event[0] == EVENT_TOMBSTONE:
                 is_whole = False
                 deletes.append(record[len(EVENT) :] + key_of_event(event))
                 # Nested txns can put a key, and delete it again. Such a put is lost.
                 keeps_deletes &= not any(bound <= each < record for each, _ in gone)
             superseded += gone
-            read_bytes += sum(size for _, size in gone) or len(event)
+            for _, size_bytes in gone:
+                read_bytes += size_bytes
+            if not gone:
+                read_bytes += len(event)
             factor = LAST_SLICE_FACTOR if is_whole and record >= bound else 1
             is_full = events >= factor * SLICE_EVENTS_MAX or len(superseded) >= factor * SLICE_RECORDS_MAX
             if is_full or read_bytes >= factor * SLICE_BYTES_MAX:
@@ -141,7 +157,19 @@ def sweep_slice(
         kept_deletes.keep(db, batch, compact_revision, swept, end, deletes)
     batch.put(META_SWEPT, end)
     batch.write()
+    if end >= swept_end(compact_revision):
+        predecessors.clear()
     return SweptSlice(end, events, superseded, garbage_bytes=garbage_bytes)
+
+
+def _scan_first(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
+    """Begin or continue a scan of the index, as one slice. Return None if none is due."""
+    if predecessors.begin_scan(db, swept, end):
+        return SweptSlice(swept, 0, [], begins_scan=True)
+    if predecessors.is_scanning:
+        predecessors.scan_slice(db, swept)
+        return SweptSlice(swept, 0, [])
+    return None
 
 
 def bytes_in_files(db: Any, records: list[tuple[bytes, int]]) -> int:
@@ -152,27 +180,36 @@ def bytes_in_files(db: Any, records: list[tuple[bytes, int]]) -> int:
     return sum(file_bytes(event, db.raw.get(event, b"", verify_checksums=True)) for event in events)
 
 
-def _superseded_by(index: Any, record: bytes, event: bytes) -> list[tuple[bytes, int]]:
+def _superseded_by(
+    index: Any, predecessors: Predecessors, record: bytes, event: bytes
+) -> list[tuple[bytes, int]]:
     """Return the records that the event at `record` supersedes. `index`: a raw iterator."""
-    flags, _ = unpack_event_head(event)
+    flags, key_bytes = unpack_event_head(event)
+    key_end = EVENT_HEAD_BYTES + key_bytes
     is_tombstone = flags == EVENT_TOMBSTONE
-    key = key_of_event(event)
     if not is_tombstone:
-        _, _, version, _ = unpack_header(event, EVENT_HEAD_BYTES + len(key))
+        _, _, version, _ = unpack_header(event, key_end)
         if version == 1:
             return []  # the first version, or the first since a delete, which has removed all before it
-    prefix = index_prefix(key)
-    own = prefix + record[len(EVENT) :]
+    prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[len(EVENT) :]
+    predecessor = predecessors.get(revision) or _seek_predecessor(index, prefix, revision)
+    before, replaced = prefix + predecessor, EVENT + predecessor
+    size = len(record) + len(event)
+    if not is_tombstone:
+        return [(before, len(before)), (replaced, size)]
+    index.seek(replaced)  # its size: a tombstone is small, whatever it replaced
+    replaced_size = len(index.key()) + len(index.value()) if index.valid() else 0
+    own = prefix + revision
+    return [(before, len(before)), (replaced, replaced_size), (own, len(own)), (record, size)]
+
+
+def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:
+    """Return the packed revision of the version before `revision`, of the key with this index prefix."""
+    own = prefix + revision
     # Both records exist, side by side, so no seek here ever steps over removed ones.
     index.seek(own)
     assert index.valid() and index.key() == own, "an event is not in the index"
     index.prev()
     before: bytes = index.key() if index.valid() else b""
     assert before.startswith(prefix), "an event replaced a version that is not in the index"
-    replaced = event_of_index(before)
-    size = len(record) + len(event)
-    if not is_tombstone:
-        return [(before, len(before)), (replaced, size)]
-    index.seek(replaced)  # its size: a tombstone is small, whatever it replaced
-    replaced_size = len(index.key()) + len(index.value()) if index.valid() else 0
-    return [(before, len(before)), (replaced, replaced_size), (own, len(own)), (record, size)]
+    return before[len(prefix) :]

@@ -35,6 +35,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.mvcc.known_keys import known_keys
 from kvstore.mvcc.lease_table import LeaseTable
+from kvstore.mvcc.predecessors import Predecessors
 from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.view import SnapshotView
@@ -78,6 +79,7 @@ class Database:
     def __init__(self, level_db: Engine, slot: str) -> None:
         """Take ownership of `level_db`, opened in `slot`, and read its metadata. Raises StateError."""
         self.level_db = level_db
+        self.predecessors = Predecessors()
         self.slot = slot
         self._views = 0
         """The number of open views."""

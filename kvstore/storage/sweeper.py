@@ -16,7 +16,8 @@ compaction LevelDB compacts nothing else, and if too many level-0 tables pile up
 
 Until it is compacted, a deleted record remains as a deletion marker, and long runs of markers slow down scans
 (kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper waits
-until LevelDB has compacted their range.
+until LevelDB has compacted their range. It leaves out wide ranges with few markers. But before the sweep
+scans the index (kvstore.mvcc.predecessors), it compacts those too: together they may have formed a long run.
 
 The sweeper also runs the garbage collector of the value files (kvstore.storage.collector), and the scrub
 (kvstore.storage.scrub). Between flushes, it syncs the value files (`write_back`).
@@ -37,7 +38,8 @@ from typing import Any
 
 from kvstore.errors import ApiError, applied_fault
 from kvstore.mvcc.compaction import SweptSlice, swept_end
-from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
+from kvstore.mvcc.keys import EVENT, INDEX, INDEX_END, LATEST, LATEST_END, pack_revision
+from kvstore.mvcc.predecessors import history_share
 from kvstore.mvcc.range_tombstones import RangeTombstone
 from kvstore.storage.collector import Collector
 from kvstore.storage.damage import Damage
@@ -51,8 +53,8 @@ logger = logging.getLogger(__name__)
 
 PAUSE_S_MIN = 0.001
 PAUSE_SLICES_MAX = 4.0
-"""The longest pause, as a multiple of the slice before. A slice of 128 events takes 2 ms: at this pace 12,000
-events a second are removed."""
+"""The longest pause, as a multiple of the slice before. A slice removes 128 versions in 1 to 2 ms: at this
+pace, at least 12,000 a second."""
 LATE_S = 0.003
 """Timers are exact to a millisecond. A slice that begins later than this had to wait for other work."""
 
@@ -146,6 +148,9 @@ class Sweeper:
         self._backlog = DeletionBacklog(db)
         self._pieces: deque[tuple[bytes, bytes]] = deque()
         """The key ranges that are still to be compacted."""
+        self._has_index_markers = False
+        """Whether full ranges of the index were left uncompacted since it was last scanned."""
+        self._is_index_merge_due = False
         self._is_suspended = False
         self._collector = Collector(db, self._threads, damage, flush=sync, is_swept=is_done)
         self._collecting: asyncio.Task[None] | None = None
@@ -266,8 +271,7 @@ class Sweeper:
         swept, compact_revision = self._state()
         if swept >= swept_end(compact_revision):
             return 0.0
-        unswept_bytes = self._approximate_size(EVENT + swept, EVENT + swept_end(compact_revision))
-        return unswept_bytes / max(self._approximate_size(EVENT, EVENT_END), 1)
+        return history_share(self._db, swept, swept_end(compact_revision))
 
     def note_space(self, *, is_short: bool, room_bytes: float) -> None:
         """Keep the garbage below `room_bytes`, by which the state may still grow. While space `is_short`,
@@ -350,14 +354,18 @@ class Sweeper:
             return
         events = EVENT, EVENT + pack_revision(max(self._state()[1], 0) + 1, 0)
         try:
-            fitting_bytes = max(disk_usage(self._db.name).free // PIECE_FREE_SHARE, SMALL_PIECE_BYTES)
+            # Deletes leave gaps among the newest versions too.
+            for start, stop in (events, (INDEX, INDEX_END), (LATEST, LATEST_END)):
+                self._pieces.extend(self._cut(start, stop))
         except OSError as error:
             self._failed(error)
             return
-        # Deletes leave gaps among the newest versions too.
-        for start, stop in (events, (INDEX, INDEX_END), (LATEST, LATEST_END)):
-            self._pieces.extend(pieces(self._approximate_size, start, stop, min(PIECE_BYTES, fitting_bytes)))
         self._reclaim_next()
+
+    def _cut(self, start: bytes, stop: bytes) -> list[tuple[bytes, bytes]]:
+        """Split a range into pieces whose compaction fits on the disk. Raises OSError."""
+        fitting_bytes = max(disk_usage(self._db.name).free // PIECE_FREE_SHARE, SMALL_PIECE_BYTES)
+        return pieces(self._approximate_size, start, stop, min(PIECE_BYTES, fitting_bytes))
 
     def _reclaim_next(self) -> None:
         """Compact the next piece in a thread, then pause for as long as that took."""
@@ -412,6 +420,9 @@ class Sweeper:
         assert self._loop is not None
         if full:
             self._suspend_for(lambda: self._compact_backlog(full))
+        elif self._is_index_merge_due:
+            self._is_index_merge_due = self._has_index_markers = False
+            self._suspend_for(self._compact_index)
         elif self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
             self._unsynced_bytes = 0
             self._suspend_for(self._sync)
@@ -440,6 +451,7 @@ class Sweeper:
 
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
+        self._is_index_merge_due = done.begins_scan and self._has_index_markers
         if done.garbage_bytes:
             self._collector.record_swept(done.garbage_bytes)
             self._maybe_collect()
@@ -492,7 +504,19 @@ class Sweeper:
             ):
                 compact_range(self._db, removed.low, removed.high + b"\x00")
                 freed_bytes += removed.size_bytes
+            elif removed.low.startswith(INDEX):
+                self._has_index_markers = True
+        if not freed_bytes and not self._stopped.is_set():
+            self._discard()  # at least flush: each marker takes longer to write as the memtable grows
         return freed_bytes
+
+    def _compact_index(self) -> None:
+        """Compact the whole index, piece by piece."""
+        self._sync()  # the size estimates leave out the memtable
+        for start, stop in self._cut(INDEX, INDEX_END):
+            if self._stopped.is_set():
+                break
+            compact_range(self._db, start, stop)
 
     def _reclaim(self, start: bytes, stop: bytes) -> float:
         """Compact one piece, and return how long that took, in seconds."""

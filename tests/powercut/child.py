@@ -22,6 +22,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
+from kvstore.mvcc import predecessors
 from kvstore.slices import run_sliced
 from kvstore.snapshots import sink as state_sink
 from kvstore.snapshots import source
@@ -65,6 +66,7 @@ def shrink(run: Run) -> None:
     deletion_backlog.BACKLOG_RECORDS_MAX = deletion_backlog.HISTORY_BACKLOG_RECORDS_MAX = 300
     setattr(source, "SNAPSHOT_CHUNK_BYTES", 16 * 1024)  # noqa: B010 (it is another module's constant)
     sweeper.RECLAIM_BYTES_MIN = 32 * 1024
+    predecessors.SCAN_SHARE_MIN = 0
     value_files.FILE_BYTES = 24 * 1024
     collector.GARBAGE_BYTES_MIN = 0
     collector.PIECE_BYTES_MIN = 8 * 1024

@@ -176,9 +176,9 @@ async def test_many_versions_in_small_slices(store: Store) -> None:
             turn += 1
             if not turn % 50:
                 fill(store, PutRequest(key=b"other"))
-    assert max(each.events for each in work) <= 128
-    assert max(len(each.removed) for each in work) <= 4 * 128
-    assert len(set(turns)) == len(turns) >= 20_000 // 128
+    assert max(each.events for each in work) <= 512
+    assert max(len(each.removed) for each in work) <= 256
+    assert len(set(turns)) == len(turns) >= (20_000 - 500) // 128
     found = await ask(store, everything(revision=bound))
     assert found.count == len(found.kvs) == 500 and {kv.version for kv in found.kvs} == {40}
     assert records(store) == 2 * (500 + store.revision - bound)

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from kvstore import slices, store
-from kvstore.mvcc import compaction, deletes, hashing, history, ranges, stubs, txn, view
+from kvstore.mvcc import compaction, deletes, hashing, history, predecessors, ranges, stubs, txn, view
 from kvstore.snapshots import chunks, source
 from kvstore.storage import collector, deletion_backlog, sweeper, value_files
 
@@ -45,6 +45,10 @@ OF_A_MOMENT: Limits = [
     ((deletes,), "SLICE_BYTES_MAX", (1, 200, 256 * KIB)),
     ((compaction,), "SLICE_EVENTS_MAX", (1, 2, 3, 7)),
     ((compaction,), "SLICE_BYTES_MAX", (1, 200, 256 * KIB)),
+    ((predecessors,), "SCAN_SHARE_MIN", (0, 0, 1 / 8, 2)),
+    ((predecessors,), "SCAN_SLICE_BYTES", (200, 1000, 128 * KIB)),
+    ((predecessors,), "PAIRS_BYTES_MAX", (100, 32 * MIB)),
+    ((predecessors,), "GROUP_BYTES_MAX", (100, MIB, MIB)),
     ((deletes,), "EVENTS_WALKED_MAX", (0, 1, 3, 4096)),
     ((txn,), "PUTS_AT_ONCE", (1, 2, 64)),
     ((store,), "GROUP_BYTES_MAX", (1, 200, 16 * MIB)),

@@ -1,0 +1,126 @@
+"""Finds, for many events at once, the version that each one has replaced: its *predecessor*.
+
+The sweep (kvstore.mvcc.compaction) visits events in the order of their revisions, but the index is in the
+order of keys. So it seeks in the index for each event, which costs as much as stepping over dozens of
+records. If a large share of the history is to be swept, it first scans the whole index once, where each
+version follows its predecessor, and keeps the pairs in memory.
+
+They are only a cache: the scan writes nothing, and the sweep seeks whatever it does not find here. A pair
+stays true until the sweep reaches its event, since a put is removed only for the event that follows it. There
+are two exceptions: a tombstone removes itself, and a deferred delete comes between two versions later. In
+both cases the next version is the key's first since a delete, whose predecessor the sweep never asks for.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from struct import Struct
+from typing import Any, Final
+
+from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, REVISION_BYTES, SUB_MAX, pack_revision
+
+SCAN_SHARE_MIN = 1 / 8
+"""The index is scanned if this share of the history is to be swept. For less, seeks are cheaper."""
+SCAN_SLICE_BYTES = 128 * 1024
+"""How much of the index a slice scans, with `_RECORD_COST_BYTES` for each record: about a millisecond."""
+PAIRS_BYTES_MAX = 32 * 1024 * 1024
+"""Memory for a million pairs. Those of later revisions are left to another scan."""
+GROUP_BYTES_MAX = 1024 * 1024
+"""A group is unpacked in one step, which takes a few milliseconds at this size. Only large deletes exceed
+it, and their seeks are in order."""
+
+_RECORD_COST_BYTES: Final = 32
+_PAIR: Final = Struct(f"{REVISION_BYTES}s{REVISION_BYTES}s")
+_GROUP_NAME_BYTES: Final = 7
+"""A group holds the pairs of 256 revisions, which have so many leading bytes in common."""
+_LAST_OF_GROUP: Final = pack_revision(255, SUB_MAX)[_GROUP_NAME_BYTES:]
+
+
+def history_share(db: Any, after: bytes, through: bytes) -> float:
+    """Return the share of the events in LevelDB's tables that lies between two packed revisions, by size."""
+    size_bytes: int = db.approximate_size(EVENT + after, EVENT + through)
+    whole_bytes: int = db.approximate_size(EVENT, EVENT_END)
+    return size_bytes / max(whole_bytes, 1)
+
+
+class Predecessors:
+    """The predecessors of the next events of one state. All revisions here are packed."""
+
+    def __init__(self) -> None:
+        self._through = b""
+        """The last revision that the current scan covers."""
+        self._scan_from = b""
+        """The record at which the scan continues; empty if it has ended."""
+        self._groups: defaultdict[bytes, bytearray] = defaultdict(bytearray)
+        """The pairs, packed: in a dictionary they would take five times the memory."""
+        self._size_bytes = 0
+        self._unpacked: dict[bytes, bytes] = {}
+        """The group that the sweep has reached."""
+
+    @property
+    def is_scanning(self) -> bool:
+        return bool(self._scan_from)
+
+    def begin_scan(self, db: Any, swept: bytes, through: bytes) -> bool:
+        """Begin a scan for the sweep from `swept` to `through`, unless the last one covers the next events,
+        or seeks are cheaper. Return whether it has begun."""
+        if swept < self._through:
+            return False
+        self.clear()
+        if history_share(db, swept, through) >= SCAN_SHARE_MIN:
+            self._through, self._scan_from = through, INDEX
+        return self.is_scanning
+
+    def scan_slice(self, db: Any, swept: bytes) -> None:
+        """Continue the scan, for the events after `swept`."""
+        self._add_pairs(db, swept)
+        while self._size_bytes > PAIRS_BYTES_MAX and len(self._groups) > 1:
+            self._drop_last_groups()
+
+    def get(self, revision: bytes) -> bytes | None:
+        """Return the predecessor of the event at `revision`, if it is known. Ask in ascending order."""
+        found = self._unpacked.get(revision)
+        if found is None and (group := self._groups.pop(revision[:_GROUP_NAME_BYTES], None)):
+            self._unpacked = dict(_PAIR.iter_unpack(group))
+            return self._unpacked.get(revision)
+        return found
+
+    def clear(self) -> None:
+        """Forget all pairs, and free their memory."""
+        self._through = self._scan_from = b""
+        self._groups.clear()
+        self._unpacked = {}
+        self._size_bytes = 0
+
+    def _add_pairs(self, db: Any, swept: bytes) -> None:
+        groups, through = self._groups, self._through
+        last = last_prefix = b""
+        left_bytes = SCAN_SLICE_BYTES
+        with db.raw.iterator(
+            start=self._scan_from,
+            stop=INDEX_END,
+            include_value=False,
+            verify_checksums=True,
+            fill_cache=False,
+        ) as records:
+            for record in records:
+                prefix = record[:-REVISION_BYTES]
+                if prefix == last_prefix and swept < (revision := record[-REVISION_BYTES:]) <= through:
+                    group = groups[revision[:_GROUP_NAME_BYTES]]
+                    if len(group) < GROUP_BYTES_MAX:
+                        group += revision + last[-REVISION_BYTES:]
+                        self._size_bytes += _PAIR.size
+                left_bytes -= len(record) + _RECORD_COST_BYTES
+                if left_bytes <= 0 and last:
+                    self._scan_from = record  # it is read again, as the predecessor of the next one
+                    return
+                last, last_prefix = record, prefix
+        self._scan_from = b""
+
+    def _drop_last_groups(self) -> None:
+        """Make room by giving up the latest eighth of the groups."""
+        names = sorted(self._groups)
+        kept = len(names) * 7 // 8
+        for name in names[kept:]:
+            self._size_bytes -= len(self._groups.pop(name))
+        self._through = names[kept - 1] + _LAST_OF_GROUP
