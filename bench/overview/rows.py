@@ -33,7 +33,7 @@ BENCHMARKS: Final = {
     ),
     "failover": Benchmark("bench.failover", "--rounds 1"),
     "distant-failover": Benchmark("bench.failover --link-delay 35", "--rounds 1"),
-    "growth": Benchmark("bench.workloads.growth", "--keys 1000"),
+    "growth": Benchmark("bench.workloads.growth --footprint", "--keys 1000"),
 }
 
 Ratio = Callable[[Mapping[str, Report]], float]

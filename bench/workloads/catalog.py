@@ -12,6 +12,7 @@ class Keys:
     prefix: str = "/kv/"
     count: int = 1
     value_bytes: int = 256
+    is_json: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,19 +1,23 @@
 """Fill three members of quorumlog with many keys, then three of etcd, and compare what the size costs.
 
-The report has a follower's memory and disk space, and how long a restart, a new member's catch-up and a
-compaction take. Each is measured once. Values have 256 bytes, and the keys are written in random order.
+The report has a follower's memory and disk space, and how long a restart takes. Then every key is
+overwritten, and it has the cost of a compaction, a backup and a new member's catch-up. All this is measured
+once with a tenth of the keys, and once with all. The tenth also gets sustained overwrites, with a compaction
+every ten seconds. Values have 256 bytes, and the keys are written in random order.
 
 Exit status: as for `python -m bench.workloads`.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +27,7 @@ from bench.contenders import rss_mib
 from bench.reports import Report, markdown
 from bench.runner import progress
 from bench.workloads import OURS, PEER, program
-from bench.workloads.catalog import Load, base_fill
+from bench.workloads.catalog import LEADER, Keys, Load, base_fill
 from bench.workloads.systems import System, fresh_system
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.bench.driver import DriverError
@@ -33,50 +37,132 @@ from tests.support.cluster.cluster import LocalCluster, patiently
 SCHEMA = "quorumlog-bench-growth/1"
 CATCH_UP_TIMEOUT_S = 1800.0
 WRITE_INTERVAL_S = 0.1
+SMALL_DIVISOR = 10
 LABELS = {
     "fill_s": "writing the keys, s",
     "rss_mib": "a follower's resident memory, MiB",
     "anonymous_mib": "the same without mapped files, MiB",
     "disk_mib": "its disk space, MiB",
+    "json_disk_mib": "the same with JSON values, MiB",
     "restart_s": "a killed follower serves after, s",
+    "overwrite_s": "overwriting the keys, s",
+    "compaction_s": "physical compaction of the old versions, s",
+    "compaction_cpu_s": "its CPU time, s",
+    "compacted_disk_mib": "a follower's disk space afterwards, MiB",
+    "backup_s": "a backup, s",
     "catch_up_s": "a new member serves after, s",
-    "compaction_s": "physical compaction, s",
 }
+SUSTAINED_LABELS = {
+    "sustained_per_s": "sustained overwrites with compactions, per second",
+    "sustained_cpu_us": "CPU time for each, µs",
+    "sustained_state_mib": "the largest size of the state meanwhile, MiB",
+    "sustained_disk_mib": "a follower's disk space afterwards, MiB",
+}
+
+Figures = dict[str, float]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    arguments = program.new_parser("bench.workloads.growth", __doc__, keys=1_000_000).parse_args(argv)
-    figures: dict[str, dict[str, float]] = {OURS: {}, PEER: {}}
-    report: Report = {"schema": SCHEMA, "settings": {"keys": arguments.keys}, "figures": figures}
+    arguments = _parser().parse_args(argv)
+    keys, small_keys = arguments.keys, arguments.keys // SMALL_DIVISOR
+    large: dict[str, Figures] = {OURS: {}, PEER: {}}
+    small: dict[str, Figures] = {OURS: {}, PEER: {}}
+    settings = {"keys": keys, "small_keys": small_keys, "sustain_s": arguments.sustain}
+    report: Report = {"schema": SCHEMA, "settings": settings, "figures": large, "small_figures": small}
+    parts: list[tuple[Callable[[System, int, Figures], None], int, dict[str, Figures]]] = [
+        (_measure_upkeep, small_keys, small),
+        (_measure_json, small_keys, small),
+        (partial(_measure_sustained, duration_s=arguments.sustain), small_keys, small),
+        (_measure_upkeep, keys, large),
+        (_measure_json, keys, large),
+    ]
+    if arguments.footprint:
+        parts = [(_measure_footprint, keys, large)]
 
     def measure_both(generator: Path) -> None:
-        for kind in (OURS, PEER):
-            with fresh_system(kind, generator, arguments.directory) as system:
-                _measure(system, arguments.keys, figures[kind])
+        for measure, count, figures in parts:
+            for kind in (OURS, PEER):
+                with fresh_system(kind, generator, arguments.directory) as system:
+                    measure(system, count, figures[kind])
 
     return program.run(arguments, report, measure_both, as_text)
 
 
-def _measure(system: System, keys: int, figures: dict[str, float]) -> None:
-    cluster = system.cluster
+def _parser() -> argparse.ArgumentParser:
+    parser = program.new_parser("bench.workloads.growth", __doc__, keys=1_000_000)
+    parser.add_argument(
+        "--sustain",
+        type=_seconds,
+        default=100,
+        metavar="SECONDS",
+        help="how long the sustained overwrites last (default 100)",
+    )
+    parser.add_argument(
+        "--footprint", action="store_true", help="only write all keys once, and report memory and disk space"
+    )
+    return parser
+
+
+def _seconds(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError("must be a positive integer")
+    return int(text)
+
+
+def _follower(system: System) -> int:
+    return system.cluster.others(system.turns.resume())[0]
+
+
+def _follower_disk_mib(system: System) -> float:
+    return disk_mib(system.cluster.members[_follower(system)].data_dir)
+
+
+def _measure_footprint(system: System, keys: int, figures: Figures) -> None:
     progress(f"{system.name}: writing {keys:,} keys")
     figures["fill_s"] = system.run(base_fill(keys))["seconds"]
-
-    follower = cluster.others(system.turns.resume())[0]
-    member = cluster.members[follower]
+    member = system.cluster.members[_follower(system)]
     figures["rss_mib"] = rss_mib(member.pid)
     figures["anonymous_mib"] = rss_mib(member.pid, "RssAnon")
     figures["disk_mib"] = disk_mib(member.data_dir)
 
+
+def _measure_upkeep(system: System, keys: int, figures: Figures) -> None:
+    cluster = system.cluster
+    _measure_footprint(system, keys, figures)
+
     progress(f"{system.name}: restarting a follower")
+    follower = _follower(system)
     cluster.kill(follower)
     figures["restart_s"] = asyncio.run(_seconds_until_serving(cluster, follower))
+
+    progress(f"{system.name}: overwriting the keys, and compacting")
+    figures["overwrite_s"] = system.run(base_fill(keys))["seconds"]
+    compaction = system.run(Load("compact"))
+    figures["compaction_s"] = compaction["seconds"]
+    figures["compaction_cpu_s"] = compaction["cpu_us"] / 1e6
+
+    progress(f"{system.name}: taking a backup")
+    figures["backup_s"] = system.run(Load("backup"))["seconds"]
+    figures["compacted_disk_mib"] = _follower_disk_mib(system)
 
     progress(f"{system.name}: adding a member")
     figures["catch_up_s"] = catch_up_s(cluster)
 
-    progress(f"{system.name}: compacting")
-    figures["compaction_s"] = system.run(Load("compact"))["seconds"]
+
+def _measure_json(system: System, keys: int, figures: Figures) -> None:
+    progress(f"{system.name}: writing {keys:,} keys with JSON values")
+    system.run(Load("fill", Keys(count=keys, is_json=True)))
+    figures["json_disk_mib"] = _follower_disk_mib(system)
+
+
+def _measure_sustained(system: System, keys: int, figures: Figures, duration_s: float) -> None:
+    progress(f"{system.name}: overwriting {keys:,} keys for {duration_s:g} s, with compactions")
+    system.run(base_fill(keys))
+    done = system.run(Load("put-and-compact", Keys(count=keys), LEADER), duration_s)
+    figures["sustained_per_s"] = done["throughput_per_s"]
+    figures["sustained_cpu_us"] = done["cpu_us"]
+    figures["sustained_state_mib"] = max(done["state_bytes"]) / 2**20
+    figures["sustained_disk_mib"] = _follower_disk_mib(system)
 
 
 def disk_mib(directory: Path) -> float:
@@ -136,11 +222,16 @@ async def _add_member(cluster: LocalCluster) -> int:
 
 
 def as_text(report: dict[str, Any]) -> str:
-    rows = [[f"{report['settings']['keys']:,} keys", *report["figures"]]]
-    for name, label in LABELS.items():
-        rows.append(
-            [label, *(f"{one[name]:,.1f}" if name in one else "-" for one in report["figures"].values())]
-        )
+    settings = report["settings"]
+    sizes = (settings["small_keys"], report["small_figures"]), (settings["keys"], report["figures"])
+    return "\n\n".join(_table(keys, figures) for keys, figures in sizes if any(figures.values()))
+
+
+def _table(keys: int, by_system: dict[str, Figures]) -> str:
+    rows = [[f"{keys:,} keys", *by_system]]
+    for name, label in (LABELS | SUSTAINED_LABELS).items():
+        if any(name in one for one in by_system.values()):
+            rows.append([label, *(f"{one[name]:,.1f}" if name in one else "-" for one in by_system.values())])
     return markdown(rows)
 
 

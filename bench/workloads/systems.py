@@ -89,6 +89,7 @@ class System:
             "prefix": load.keys.prefix,
             "keys": load.keys.count,
             "value-bytes": load.keys.value_bytes,
+            "json": load.keys.is_json,
             "rewrites": load.rewrites,
         }
         return [str(self._generator), *(f"-{name}={value}" for name, value in flags.items()), load.scenario]

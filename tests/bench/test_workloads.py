@@ -118,15 +118,21 @@ def measured(module: str, directory: Path, *arguments: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_both_programs_measure_both_systems(tmp_path: Path) -> None:
+def test_the_workloads_measure_both_systems(tmp_path: Path) -> None:
     chart = tmp_path / "chart.svg"
     arguments = ("--only=k8s-update,tls-*", "--rounds=1", "--duration=0.3", f"--chart={chart}")
     assert measured("bench.workloads", tmp_path, *arguments)["means"]["cpu"]["count"] == 2
     assert "tls-ycsb-a" in chart.read_text(encoding="utf-8")
-
-    by_system = measured("bench.workloads.growth", tmp_path)["figures"]
-    assert by_system["quorumlog"].keys() == by_system["etcd"].keys() == growth.LABELS.keys()
     assert list(tmp_path.iterdir()) == [chart]
+
+
+@pytest.mark.slow
+def test_growth_measures_both_systems_at_two_sizes(tmp_path: Path) -> None:
+    whole = measured("bench.workloads.growth", tmp_path, "--sustain=1")
+    for system in ("quorumlog", "etcd"):
+        assert whole["figures"][system].keys() == growth.LABELS.keys()
+        assert whole["small_figures"][system].keys() == (growth.LABELS | growth.SUSTAINED_LABELS).keys()
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"errors"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -42,6 +43,50 @@ func once(do func()) load {
 func fill(r *run) load { return once(func() { r.applyToAll(r.putOp) }) }
 
 func compact(r *run) load { return once(func() { r.compactHistory() }) }
+
+// backup downloads a follower's snapshot as fast as it comes.
+func backup(r *run) load {
+	return once(func() {
+		snapshot := must(r.connections.at(aFollower).Snapshot(untimed))
+		defer snapshot.Close()
+		expect(must(io.Copy(io.Discard, snapshot)) > 0, "a backup is not empty")
+	})
+}
+
+const compactionInterval = 10 * time.Second
+
+// putsWithCompactions compacts at intervals, each time up to the revision of the time before, as Kubernetes does.
+// It notes the size of the leader's state before each compaction, and at the end.
+func putsWithCompactions(r *run) load {
+	leader, stop := r.connections.leader(), make(chan struct{})
+	l := puts(r)
+	l.stateBytes = new([]int64)
+	observe := func() int64 {
+		status := must(leader.Status(untimed, leader.Endpoints()[0]))
+		*l.stateBytes = append(*l.stateBytes, status.DbSize)
+		return status.Header.Revision
+	}
+	previous, compacted := observe(), int64(0)
+	go func() {
+		for ticks := time.Tick(compactionInterval); ; {
+			select {
+			case <-stop:
+				return
+			case <-ticks:
+				revision := observe()
+				if previous > compacted {
+					must(leader.Compact(untimed, previous))
+				}
+				previous, compacted = revision, previous
+			}
+		}
+	}()
+	l.verify = func() {
+		stop <- struct{}{}
+		observe()
+	}
+	return l
+}
 
 // fillAndDelete leaves behind what the former holders of a lock do.
 func fillAndDelete(r *run) load {

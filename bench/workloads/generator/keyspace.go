@@ -21,7 +21,7 @@ type keyspace struct {
 	prefix     string
 	keys       int
 	valueBytes func(n int) int
-	noise      []byte         // incompressible, and the same in every process
+	noise      []byte         // incompressible unless it is JSON, and the same in every process
 	revisions  []atomic.Int64 // of the newest acknowledged write of each key
 	writes     atomic.Int64
 }
@@ -32,6 +32,19 @@ func newKeyspace(prefix string, keys int, valueBytes func(int) int) *keyspace {
 	noise := make([]byte, 2<<20)
 	must(rand.NewChaCha8([32]byte{}).Read(noise))
 	return &keyspace{prefix: prefix, keys: keys, valueBytes: valueBytes, noise: noise, revisions: make([]atomic.Int64, keys)}
+}
+
+// useJSON replaces the noise with JSON text: objects with the same fields, and random ids, numbers and times.
+func (k *keyspace) useJSON() {
+	const object = `{"id":"%016x","customer":"customer-%d","status":"%s","currency":"EUR","total":%d,` +
+		`"created_at":"2025-01-%02dT%02d:%02d:%02dZ","items":[{"sku":"sku-%d","quantity":%d}]},`
+	random, statuses := rand.New(rand.NewPCG(1, 1)), []string{"pending", "paid", "shipped"}
+	var text []byte
+	for n := random.IntN; len(text) < len(k.noise); {
+		text = fmt.Appendf(text, object, random.Uint64(), n(100000), statuses[n(3)], n(100000),
+			1+n(31), n(24), n(60), n(60), n(10000), 1+n(9))
+	}
+	copy(k.noise, text)
 }
 
 func (k *keyspace) key(n int) string { return fmt.Sprintf("%s%08d", k.prefix, n) }

@@ -34,6 +34,7 @@ func main() {
 		prefix      = flag.String("prefix", "/kv/", "prefix of the keys")
 		keys        = flag.Int("keys", 1000, "number of keys")
 		valueBytes  = flag.Int("value-bytes", 256, "size of a value, at least 8")
+		isJSON      = flag.Bool("json", false, "cut the values from JSON text, instead of random bytes")
 		rewrites    = flag.Int("rewrites", 0, "how often list-10 writes all keys beforehand")
 	)
 	flag.Parse()
@@ -49,6 +50,9 @@ func main() {
 		connections: connect(strings.Split(*endpoints, ","), *connections, *tlsDir),
 		duration:    *duration,
 		rewrites:    *rewrites,
+	}
+	if *isJSON {
+		r.useJSON()
 	}
 	r.clients = newClients(r.connections, *clients, parseList(*timeouts, time.ParseDuration))
 	if isSteady {

@@ -24,6 +24,8 @@ type load struct {
 	drain      func() // waits for the effects of the operations, as part of the measurement
 	background func() // makes the loop an open one, which lasts until this returns
 	verify     func() // runs after the measurement
+
+	stateBytes *[]int64 // sizes of the state that the scenario has noted, complete after verify
 }
 
 // bench/README.md describes these fields.
@@ -35,6 +37,7 @@ type figures struct {
 	CPU         float64          `json:"cpu_us"`
 	DriverCores float64          `json:"driver_cores"`
 	Elections   uint64           `json:"elections"`
+	StateBytes  *[]int64         `json:"state_bytes,omitempty"`
 }
 
 func (r *run) measure(l load, members processes) figures {
@@ -77,6 +80,7 @@ func (r *run) measure(l load, members processes) figures {
 		CPU:         float64(membersUsed.Microseconds()) / float64(count),
 		DriverCores: selfUsed.Seconds() / seconds,
 		Elections:   lastTerm - firstTerm,
+		StateBytes:  l.stateBytes,
 	}
 }
 
