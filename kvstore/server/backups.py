@@ -27,9 +27,13 @@ WAITING_BACKUPS_MAX: Final = 64
 
 BLOB_BYTES_MAX: Final = 256 * 1024
 """The limit for etcd's responses. A chunk with a large value may exceed what its clients accept."""
+DATA_BYTES_MAX: Final = 128 * 1024
+"""The limit for ours, so that a client with a low `response_bytes_max` can take a backup."""
 
 BURST_S: Final = 0.005
 """How long backups work before they let the event loop run, all of them together."""
+IDLE_S: Final = 0.15
+"""After so long without an answer to a client or an applied entry, backups stop resting between bursts."""
 
 
 class BackupService:
@@ -55,7 +59,8 @@ class BackupService:
     async def snapshot(self, request: backup_pb2.SnapshotRequest, call: Call) -> AsyncGenerator[Reply, None]:
         async with aclosing(self._pieces(call, old_format=not request.accepts_version_2)) as pieces:
             async for piece in pieces:
-                yield backup_pb2.SnapshotResponse(data=piece)
+                for start in range(0, len(piece) or 1, DATA_BYTES_MAX):  # an empty piece is a heartbeat
+                    yield backup_pb2.SnapshotResponse(data=piece[start : start + DATA_BYTES_MAX])
 
     async def etcd_snapshot(
         self, request: rpc_pb2.SnapshotRequest, call: Call
@@ -89,7 +94,8 @@ class BackupService:
                 backup = context.store.backup(
                     replica.cluster_id, replica.node_id, now_ms, old_format=old_format, has_footer=has_footer
                 )
-                async with aclosing(backup), aclosing(paced(backup, self._count_running)) as pieces:
+                pieces = paced(backup, self._count_running, self._activity)
+                async with aclosing(backup), aclosing(pieces):
                     async for piece in pieces:
                         yield piece
             context.last_backup_unix_s = max(context.last_backup_unix_s, now_ms / 1000)
@@ -99,22 +105,39 @@ class BackupService:
     def _count_running(self) -> int:
         return min(self._admitted, BACKUPS_MAX)
 
+    def _activity(self) -> int:
+        """Return a number that rises while this member answers clients, or any member takes writes."""
+        return self._context.answers + self._context.store.applied_index
 
-async def paced(pieces: AsyncIterator[bytes], running: Callable[[], int]) -> AsyncGenerator[bytes, None]:
+
+async def paced(
+    pieces: AsyncIterator[bytes], running: Callable[[], int], activity: Callable[[], int]
+) -> AsyncGenerator[bytes, None]:
     """Yield `pieces` in bursts, so that the `running` backups together take about half of the loop's time.
+    While `activity` stays the same, no client waits: then they only let the loop run after each piece.
 
     An empty piece is passed on only at the end of a burst. It serves as a heartbeat, since skipping records
     may take longer than a client waits for a response.
     """
-    began_s = perf_counter()
+    began_s = active_s = perf_counter()
+    last_activity = activity()
     async for piece in pieces:
-        burst_s = BURST_S / running()
         if piece:
             yield piece
-        if perf_counter() - began_s >= burst_s:
+        now_s = perf_counter()
+        if activity() != last_activity:
+            last_activity, active_s = activity(), now_s
+        is_idle = now_s - active_s >= IDLE_S
+        if is_idle:
+            await asyncio.sleep(0)
+        burst_s = BURST_S / running()
+        if now_s - began_s >= burst_s:
             if not piece:
                 yield piece
-            await _rest(2 * BURST_S - burst_s)
+            if not is_idle:
+                # The last piece has overrun the burst. More than that was a wait for the reader.
+                worked_s = min(now_s - began_s, burst_s + BURST_S)
+                await _rest(worked_s * (2 * running() - 1))
             began_s = perf_counter()
 
 

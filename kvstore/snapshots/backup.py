@@ -84,7 +84,10 @@ SECTOR_BYTES: Final = 512
 CHUNK_BYTES_MAX: Final = 128 * 1024 * 1024
 """The largest chunk that a reader accepts. One record may be twice as large as the largest configurable
 request (60 MiB), because the index escapes each zero byte of a key. A chunk of several records is about
-`SLICE_BYTES`."""
+`CHUNK_BYTES`."""
+CHUNK_BYTES = 4 * SLICE_BYTES
+"""The size at which a chunk ends, with `RECORD_COST_BYTES` for each record. Smaller ones cost more CPU
+time, and larger ones block the event loop for longer."""
 
 
 class SnapshotHeader(NamedTuple):
@@ -226,7 +229,7 @@ def _batches(records: Iterable[Record | None]) -> Iterator[list[Record]]:
         batch.append(record)
         key, value = record
         cost += len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value)) + RECORD_COST_BYTES
-        if cost >= SLICE_BYTES:
+        if cost >= CHUNK_BYTES:
             yield batch
             batch, cost = [], 0
     if batch:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
 
+from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server import backups
-from kvstore.server.backups import BURST_S, paced
+from kvstore.server.backups import BURST_S, IDLE_S, BackupService, paced
+from kvstore.server.context import ApiContext
+from tests.support.kvstore.helpers import fill
+from tests.support.kvstore.replicas import LocalReplica
 
 PIECES = 100
 PIECE_S = BURST_S / 3.99
@@ -17,25 +22,28 @@ class Loop:
     """Simulates a loop that has `busy_s` of other work in each iteration."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, busy_s: float = 0.0) -> None:
-        self.now_s, self._busy_s = 0.0, busy_s
+        self.now_s, self._busy_s, self.turns = 0.0, busy_s, 0
         monkeypatch.setattr(backups, "perf_counter", lambda: self.now_s)
         monkeypatch.setattr(backups, "asyncio", SimpleNamespace(sleep=self._sleep))
 
     async def _sleep(self, seconds: float) -> None:
+        self.turns += 1
         self.now_s += self._busy_s + (max(seconds, self._busy_s) if seconds else 0)
 
-    async def send(self, piece: bytes, running: int = 1) -> list[bytes]:
+    async def send(self, piece: bytes, running: int = 1, activity=None, piece_s=PIECE_S) -> list[bytes]:
         async def produce():
             for _ in range(PIECES):
-                self.now_s += PIECE_S
+                self.now_s += piece_s
                 yield piece
 
-        return [each async for each in paced(produce(), lambda: running)]
+        return [
+            each async for each in paced(produce(), lambda: running, activity or itertools.count().__next__)
+        ]
 
 
 @pytest.mark.parametrize(
     ("busy_s", "running", "share"),
-    [(0, 1, 1 / 2), (0, 4, 1 / 8), (BURST_S, 1, 1 / 2), (3 * BURST_S, 1, 1 / 4)],
+    [(0, 1, 1 / 2), (0, 4, 1 / 8), (1.01 * BURST_S, 1, 1 / 2), (3 * BURST_S, 1, 1 / 4)],
 )
 async def test_the_share_of_the_loops_time(
     monkeypatch: pytest.MonkeyPatch, busy_s: float, running: int, share: float
@@ -47,3 +55,35 @@ async def test_the_share_of_the_loops_time(
 
 async def test_a_burst_without_output_ends_with_a_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     assert await Loop(monkeypatch).send(b"") == [b""] * (PIECES // 4)
+
+
+async def test_a_piece_that_overruns_the_burst_does_not_raise_the_share(monkeypatch):
+    loop = Loop(monkeypatch)
+    await loop.send(b"piece", piece_s=0.9 * BURST_S)
+    assert PIECES * 0.9 * BURST_S / loop.now_s == pytest.approx(1 / 2)
+
+
+async def test_without_clients_it_stops_resting_but_lets_the_loop_run(monkeypatch):
+    loop = Loop(monkeypatch)
+    assert await loop.send(b"", activity=lambda: 7, piece_s=1.1 * BURST_S) == [b""] * PIECES
+    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_S / 2, abs=2 * BURST_S)
+    assert loop.turns >= PIECES
+
+
+async def test_it_rests_again_when_a_client_comes(monkeypatch):
+    loop = Loop(monkeypatch)
+    await loop.send(b"piece", activity=lambda: int(loop.now_s > 2 * IDLE_S), piece_s=1.1 * BURST_S)
+    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_S, abs=3 * BURST_S)
+
+
+async def test_answers_on_either_path_and_writes_are_activity(store):
+    context = ApiContext(store, LocalReplica(store))
+    activity = BackupService(context)._activity
+    for act in (
+        lambda: context.encoded_header(1),
+        lambda: context.with_header(PutResponse()),
+        lambda: fill(store, PutRequest(key=b"a")),
+    ):
+        before = activity()
+        act()
+        assert activity() > before

@@ -29,8 +29,9 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX, BackupService
 from kvstore.server.guards import Guards
-from kvstore.slices import SLICE_BYTES, run_at_once
+from kvstore.slices import run_at_once
 from kvstore.snapshots.backup import (
+    CHUNK_BYTES,
     SnapshotDamaged,
     SnapshotHeader,
     SnapshotReader,
@@ -108,8 +109,8 @@ async def test_a_backup_is_one_state_while_writes_go_on(store: Store, tmp_path: 
     async for piece in store.backup(1, 2, 3):
         pieces.append(piece)
         do(store, PutRequest(key=b"%04d" % len(pieces), value=b"later"), DeleteRangeRequest(key=b"0499"))
-    assert len(pieces) > 10
-    assert max(map(len, pieces)) < SLICE_BYTES + 3000
+    assert len(pieces) > 5
+    assert max(map(len, pieces)) < CHUNK_BYTES + 3000
     data = b"".join(pieces)
     copy = open_or_rebuild(str(tmp_path / "new"), base=restored(data, tmp_path / "new"))
     assert (await copy.hash_revisions(0), copy.revision) == (before, revision)
@@ -306,7 +307,9 @@ def fill_server(server: LocalServer, count: int, value: bytes) -> None:
 
 def test_the_stream_is_the_backup(server: LocalServer, caller: Caller) -> None:
     fill_server(server, 500, b"v" * 1000)
-    data = b"".join(response.data for response in caller.begin())
+    pieces = [response.data for response in caller.begin()]
+    assert max(map(len, pieces)) == 128 * 1024, "a client may limit the size of responses"
+    data = b"".join(pieces)
     reader = SnapshotReader(io.BytesIO(data), len(data))
     records = dict(record for chunk in reader.chunks() for record in chunk)
     assert reader.header.cluster_id == server.replica.cluster_id

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.mvcc.keys import FORMAT, index_prefix, pack_revision
-from kvstore.slices import SLICE_BYTES
 from kvstore.snapshots.backup import (
     _HEADER,
+    CHUNK_BYTES,
     CHUNK_BYTES_MAX,
     MAGIC,
     SnapshotDamaged,
@@ -50,7 +50,7 @@ def in_chunks(*chunks: list[tuple[bytes, bytes]]) -> bytes:
     return data + hashlib.sha256(data).digest()
 
 
-@given(st.dictionaries(st.binary(min_size=1, max_size=40), st.binary(max_size=2 * SLICE_BYTES), max_size=20))
+@given(st.dictionaries(st.binary(min_size=1, max_size=40), st.binary(max_size=2 * CHUNK_BYTES), max_size=20))
 def test_round_trip(records: dict[bytes, bytes]) -> None:
     data = written(sorted(records.items()))
     reader, found = read(data)
@@ -67,7 +67,7 @@ def test_the_largest_record_of_a_store_fits() -> None:
     for_a_thousand = len(index_prefix(bytes(1000))) - len(index_prefix(b""))
     largest = shortest + for_a_thousand * REQUEST_BYTES_MAX // 1000
     # With the most that may lie in a chunk before it.
-    assert largest + 2 * SLICE_BYTES < min(CHUNK_BYTES_MAX, RECORD_BYTES_MAX)
+    assert largest + 2 * CHUNK_BYTES < min(CHUNK_BYTES_MAX, RECORD_BYTES_MAX)
 
 
 def test_pieces_are_small_and_made_when_asked_for() -> None:
@@ -83,8 +83,8 @@ def test_pieces_are_small_and_made_when_asked_for() -> None:
     next(pieces)
     assert taken == 0
     sizes = [len(next(pieces)) for _ in range(3)]
-    assert taken < 3 * 1000
-    assert max(sizes) <= SLICE_BYTES
+    assert taken < 3 * 4000
+    assert max(sizes) <= CHUNK_BYTES
 
 
 def test_a_cut_at_any_byte_is_refused() -> None:
