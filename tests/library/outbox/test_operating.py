@@ -12,10 +12,11 @@ import pytest
 from quorumlog import Barrier, outbox
 from quorumlog.outbox.brokers import kafka_reader
 from quorumlog.outbox.consumer import forgetting, handlers
-from tests.library.outbox.kafka_broker import QUIET, mock
+from tests.library.outbox.kafka_broker import QUIET, kafka, mock
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record
 from tests.support.outbox_producer import until
 from tests.support.ports import free_port
+from tests.support.servers.kafka import PRODUCE
 
 __all__ = ["account", "mock"]
 
@@ -65,6 +66,14 @@ async def test_a_relay_reports_a_broker_that_takes_nothing(producer):
     settings = {"bootstrap.servers": f"127.0.0.1:{free_port()}"} | QUIET
     async with producer.relay(timeout_s=0.1, kafka=settings) as relay:
         await until(lambda: relay.problem().startswith("the broker has not taken the last message: kafka://"))
+
+
+async def test_a_message_that_is_too_large_is_no_problem_of_the_relay(producer, mock):
+    mock.fail(PRODUCE, kafka.KafkaError.MSG_SIZE_TOO_LARGE, times=1000)
+    producer.add("kafka://orders", [1])
+    async with producer.relay(kafka={"bootstrap.servers": mock.address} | QUIET) as relay:
+        await until(lambda: producer.status().stuck)
+        assert relay.problem() == ""
 
 
 @pytest.mark.parametrize("table", ["quorumlog_outbox", "dtm_barrier"])

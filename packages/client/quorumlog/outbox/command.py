@@ -244,7 +244,7 @@ def _retry(args: argparse.Namespace, source: Source) -> str | None:
         return None
     advice = "To reopen one that was dropped, add --dropped."
     if args.dropped:
-        advice = "A dropped one cannot be reopened if it is unreadable, or its reversal had begun."
+        advice = "Only a dropped one can be reopened, and not if it is unreadable or its reversal had begun."
     return f"no pending message: {', '.join(others)}. {advice}"
 
 

@@ -24,10 +24,12 @@ class AttemptResult(NamedTuple):
     was_sent: bool = True
     refusal: str = ""
     """The consumer's own text, if it has refused."""
-    error: Exception | None = None
+    error: BaseException | None = None
     """What a consumer's function has raised, for the log."""
     place: str = ""
     """Where the service's own code has raised that, as FILE:LINE."""
+    is_too_large: bool = False
+    """Whether a broker has refused the message for its size, and so works."""
 
 
 SUCCESS: Final = AttemptResult(Verdict.SUCCEEDED)

@@ -36,7 +36,7 @@ class ThrottledLog:
         text: str,
         *values: str,
         level: int = logging.WARNING,
-        error: Exception | None = None,
+        error: BaseException | None = None,
     ) -> None:
         if (now := time.monotonic()) >= self._until:
             self._subjects, self._until = set(), now + INTERVAL_S

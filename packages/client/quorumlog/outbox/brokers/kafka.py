@@ -184,7 +184,8 @@ class _Producer:
             return SUCCESS
         is_vague = error.code() == KafkaError._MSG_TIMED_OUT and self.last_error
         detail = f". Last error: {redact(self.last_error)}" if is_vague else ""
-        return failed(f"{message.url}: {error.str()}{detail}")
+        result = failed(f"{message.url}: {error.str()}{detail}")
+        return result._replace(is_too_large=error.code() == KafkaError.MSG_SIZE_TOO_LARGE)
 
     def abandon(self) -> None:
         """Send nothing more. The records that wait get an error."""

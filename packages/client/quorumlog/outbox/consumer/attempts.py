@@ -77,7 +77,7 @@ class Function:
         answer = self._function(handle, payload, *([received(message)] if self._takes_message else []))
         return _discard(answer) if inspect.isawaitable(answer) else None
 
-    def failure(self, error: Exception, verdict: Verdict) -> AttemptResult:
+    def failure(self, error: BaseException, verdict: Verdict) -> AttemptResult:
         """Return the result for an exception. Its reason names the innermost frame of the service's code."""
         frames = list(traceback.walk_tb(error.__traceback__))
         frame, line = next((each for each in reversed(frames) if self._is_own(each[0])), frames[-1])

@@ -2,7 +2,8 @@
 
 The relay hands over the first messages of each key, as a job. Jobs wait in one queue, and up to `concurrency`
 run at once, each as a `Series` of transactions. If the service lets messages share transactions, the waiting
-jobs are divided into a `Batch` for each free thread instead. An asynchronous database has tasks for threads.
+jobs are divided among the free threads instead, as a `Batch` for each.
+With an asynchronous database, tasks take the place of threads.
 
 A thread cannot be interrupted. So a call that exceeds the timeout keeps its thread until it returns, and its
 message is not attempted again by this process meanwhile. Only its end shows whether it has failed, or has
@@ -30,7 +31,7 @@ from ..relay.fairness import DELIVERIES_MAX, URL_SHARES
 from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
 from ..table import Message
 from .attempts import Function, Series
-from .batches import MESSAGES_MAX, Batch
+from .batches import BATCH_S_MAX, MESSAGES_MAX, Batch
 
 CONCURRENCY: Final = DELIVERIES_MAX[-1]
 """The default. A participant gets as many calls at once."""
@@ -157,12 +158,14 @@ class Handler:
         first = self._waiting[0]
         if first.alone or not self._shares:
             self._waiting.popleft()
-            return [first], Series(
-                self._function, first.messages[: first.alone if self._shares else None], self._timeout_s
-            )
+            messages = first.messages[: first.alone] if self._shares else first.messages
+            return [first], Series(self._function, messages, self._timeout_s)
+        jobs_max = ceil(len(self._waiting) / free)
+        if self._duration_s:  # for a quick function, a few full batches are cheaper than one for each thread
+            jobs_max = max(jobs_max, int(BATCH_S_MAX / self._duration_s))
         jobs: list[_Job] = []
-        parts, room, jobs_max = [], MESSAGES_MAX, ceil(len(self._waiting) / free)
-        while room and len(jobs) < jobs_max and not self._waiting[0].alone:
+        parts, room = [], MESSAGES_MAX
+        while room and len(jobs) < jobs_max and self._waiting and not self._waiting[0].alone:
             jobs.append(self._waiting.popleft())
             parts.append(jobs[-1].messages[:room])
             room -= len(parts[-1])
@@ -222,7 +225,7 @@ class Handler:
         if running.cancelled():
             return failed("the function was cancelled")
         error = running.exception()  # such as SystemExit
-        return failed(f"the function has raised {type(error).__name__}") if error else None
+        return self._function.failure(error, Verdict.FAILED) if error else None
 
     def _settle(
         self, jobs: Sequence[_Job], work: Series | Batch, interruption: AttemptResult | None, elapsed_s: float

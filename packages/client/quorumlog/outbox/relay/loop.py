@@ -264,7 +264,7 @@ class Relay:
 
     def _note_broker(self, message: Message, result: AttemptResult) -> None:
         if (scheme := message.url.partition("://")[0]) in self._last_attempts:
-            self._last_attempts[scheme] = time.monotonic(), result
+            self._last_attempts[scheme] = time.monotonic(), SUCCESS if result.is_too_large else result
 
     def _log_error(self, error: Exception) -> None:
         problem = first_line(error)

@@ -30,7 +30,7 @@ from ...databases.statements import listed, markers
 from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
 from ..table import now_ms, payload_bytes
 from ..throttled_log import ThrottledLog
-from .fairness import SHARE_BYTES, SLOT, URL_SHARES, Candidate, FairQueue, Route
+from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, Route
 
 PAUSE_S_MIN: Final = 0.04
 """The pause after a new message. It grows with the time since then, up to the poll interval."""
@@ -218,7 +218,7 @@ def _candidate(row: _Row, url: str) -> Candidate:
     is_interrupted = bool(row.interruptions)
     is_retry = row.is_retry or is_interrupted
     if row.is_suspect:
-        cost = URL_SHARES
+        cost = DELIVERIES_MAX[1] * SLOT  # all that its host may hold, so that nothing else begins beside it
     elif is_retry or not url.startswith(("kafka://", CONSUMER_SCHEME)):
         cost = SLOT
     else:
