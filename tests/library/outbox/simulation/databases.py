@@ -56,7 +56,7 @@ class Client:
         is_cut = self._name in self._faults.down or self._faults.strike("database", probability)
         if self.has_crashed or (is_cut and not self._is_reliable):
             if not self._is_sqlite:
-                raise psycopg.OperationalError("server closed the connection unexpectedly")
+                raise psycopg.errors.AdminShutdown("terminating connection due to administrator command")
             error = sqlite3.OperationalError("database is locked")
             error.sqlite_errorname = "SQLITE_BUSY"
             raise error
