@@ -107,7 +107,7 @@ SUITES: Final = {
     "docs": Suite(
         tests="docs/ style/ suites/",
         sources="docs/ design/ examples/",
-        needs="curl sql",
+        needs="curl sql kafka",
     ),
     "install": Suite(
         tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
