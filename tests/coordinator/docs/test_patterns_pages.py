@@ -44,7 +44,8 @@ def test_every_command_exists(page: str) -> None:
 def test_both_languages_compare_the_same_patterns() -> None:
     def examples(page: str) -> list[str]:
         """Return the link of each row. Headings are translated, so links to them are numbered instead."""
-        links = re.findall(r"^\|.*\]\((.+?)\)", page.replace("(patterns.md#", "(#"), re.M)
+        page = page.replace("(patterns.md#", "(#").replace(".zh.md", ".md")
+        links = re.findall(r"^\|.*\]\((.+?)\)", page, re.M)
         return [f"#{links.index(link)}" if link.startswith("#") else link for link in links]
 
     assert len(examples(ENGLISH)) >= 7
