@@ -183,7 +183,8 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
 def arguments_of_undo(
     function: Callable[..., Any], undo: Callable[..., Any], arguments: Sequence[Any]
 ) -> Sequence[Any]:
-    """Return those of the step, except that the `cancel` of a workflow's start gets only the id."""
+    """Return the arguments for a step's compensation. They are the step's own, except that a `cancel` which
+    undoes a workflow's `start` or `run` gets only that workflow's id."""
     if workflow_method(undo) != "cancel" or workflow_method(function) not in ("start", "run"):
         return arguments
     if not all(ismethod(getattr(each, "__wrapped__", each)) for each in (function, undo)):
