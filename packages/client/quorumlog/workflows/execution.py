@@ -465,7 +465,7 @@ class Execution:
         self.journal.report_effects(may_be_committed=has_left_work)
 
     def _may_have_run_unrecorded(self) -> bool:
-        """Return whether any worker may have begun a step that has no entry, since only its end is recorded."""
+        """Return whether any worker may have begun a step that has no entry: only its end is recorded."""
         is_resumed = self.claimed["claim"] > 1
         return any(
             step.entry.type == "step" and not step.entry.undo and (step.may_have_run or is_resumed)
