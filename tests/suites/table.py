@@ -89,7 +89,7 @@ SUITES: Final = {
         tests="""library/databases/ library/outbox/databases/ library/testing/databases/
             process/test_patroni""",
         sources="packages/",
-        needs="sql drivers mysql pgbouncer pgpool haproxy rabbitmq kafka",
+        needs="sql drivers mysql pgbouncer pgpool haproxy rabbitmq rabbitmq-4 kafka",
     ),
     "interop": Suite(
         tests="interop/",

@@ -7,17 +7,28 @@ from uuid import uuid4
 
 import pytest
 
-from tests.support.servers import Rabbitmq
+from tests.support.servers import Rabbitmq, Rabbitmq4
 from tests.support.servers.kafka import Kafka
 
 aio_pika = pytest.importorskip("aio_pika")
 
-on_each_broker = pytest.mark.parametrize("broker", ["kafka", "classic"], indirect=True)
+RABBITMQS = {"rabbitmq": Rabbitmq, "rabbitmq4": Rabbitmq4}
+
+
+def on_brokers(*kinds: str) -> pytest.MarkDecorator:
+    """Run a test on `kafka`, or on a kind of queue in each release of RabbitMQ."""
+    brokers = [kind for kind in kinds if kind == "kafka"]
+    brokers += [f"{release}-{kind}" for release in RABBITMQS for kind in kinds if kind != "kafka"]
+    return pytest.mark.parametrize("broker", brokers, indirect=True)
+
+
+on_each_broker = on_brokers("kafka", "classic")
 
 
 class Broker(NamedTuple):
     url: str
     settings: dict[str, Any]
+    server: Any
 
 
 async def declare(server: Rabbitmq, name: str, kind: str = "classic") -> None:
@@ -28,10 +39,13 @@ async def declare(server: Rabbitmq, name: str, kind: str = "classic") -> None:
 
 @pytest.fixture
 async def broker(request: pytest.FixtureRequest, servers: Any) -> Broker:
-    """Kafka, or a kind of RabbitMQ's queues."""
+    """Its parameter is `kafka`, or a release of RabbitMQ and a kind of queue, as in `rabbitmq4-quorum`."""
     name = f"orders-{uuid4()}"
     if request.param == "kafka":
-        servers(Kafka).create_topic(name)
-        return Broker(f"kafka://{name}", {"kafka": servers(Kafka).settings | {"group.id": name}})
-    await declare(servers(Rabbitmq), name, request.param)
-    return Broker(f"rabbitmq://{name}", {"rabbitmq": servers(Rabbitmq).url})
+        server = servers(Kafka)
+        server.create_topic(name)
+        return Broker(f"kafka://{name}", {"kafka": server.settings | {"group.id": name}}, server)
+    release, kind = request.param.split("-")
+    server = servers(RABBITMQS[release])
+    await declare(server, name, kind)
+    return Broker(f"rabbitmq://{name}", {"rabbitmq": server.url}, server)

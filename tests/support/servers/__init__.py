@@ -11,8 +11,8 @@ from tests.support.servers.database import Server
 from tests.support.servers.mysql import Mariadb, Mysql
 from tests.support.servers.postgres import Pgbouncer, Postgres
 from tests.support.servers.process import Process
-from tests.support.servers.rabbitmq import Rabbitmq
+from tests.support.servers.rabbitmq import Rabbitmq, Rabbitmq4
 
-__all__ = ["KINDS", "Mariadb", "Mysql", "Pgbouncer", "Postgres", "Process", "Rabbitmq", "Server"]
+__all__ = ["KINDS", "Mariadb", "Mysql", "Pgbouncer", "Postgres", "Process", "Rabbitmq", "Rabbitmq4", "Server"]
 
 KINDS: Final = {"postgres": Postgres, "mariadb": Mariadb, "mysql": Mysql}

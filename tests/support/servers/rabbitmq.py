@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
+from pathlib import Path
 from typing import Any
 
 from tests.support.ports import free_port
-from tests.support.servers.process import Process, find
+from tests.support.servers.process import INSTALLED, Process, find
 
 
 class _Listener(Process):
@@ -22,19 +24,25 @@ class _Listener(Process):
 class _Epmd(_Listener):
     """Erlang would otherwise start one that listens on all interfaces and outlives the tests."""
 
-    program = find("epmd")
+    def __init__(self, program: str | None) -> None:
+        self._program = program
+        super().__init__()
 
     def _command(self) -> list[str]:
-        return [str(self.program), "-address", "127.0.0.1", "-port", str(self.port)]
+        return [str(self._program), "-address", "127.0.0.1", "-port", str(self.port)]
 
 
 class Rabbitmq(_Listener):
-    """After `kill` and `start`, it has the same `url`, durable queues and persistent messages."""
+    """The system's RabbitMQ, or Debian's.
 
-    program = _Epmd.program and find("rabbitmq-server")
+    After `kill` and `start`, it has the same `url`, durable queues and persistent messages.
+    """
+
+    _epmd_program = find("epmd")
+    program = _epmd_program and find("rabbitmq-server")
 
     def __init__(self) -> None:
-        self._epmd = _Epmd()
+        self._epmd = _Epmd(self._epmd_program)
         self._distribution_port = free_port()
         super().__init__()
 
@@ -55,7 +63,7 @@ class Rabbitmq(_Listener):
 
     def _options(self) -> dict[str, Any]:
         environment = {
-            "PATH": os.environ["PATH"],
+            "PATH": f"{Path(str(self.program)).parent}:{os.environ['PATH']}",  # for its own Erlang
             "LANG": "C.UTF-8",
             "HOME": str(self.directory),
             "ERL_EPMD_PORT": str(self._epmd.port),
@@ -74,3 +82,10 @@ class Rabbitmq(_Listener):
             "RUNNING_UNDER_SYSTEMD": "true",
         }
         return {"env": environment, "cwd": self.directory}
+
+
+class Rabbitmq4(Rabbitmq):
+    """RabbitMQ 4, from conda-forge."""
+
+    _epmd_program = shutil.which(f"{INSTALLED}/rabbitmq-4/bin/epmd")
+    program = _epmd_program and shutil.which(f"{INSTALLED}/rabbitmq-4/bin/rabbitmq-server")

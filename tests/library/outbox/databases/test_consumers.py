@@ -20,11 +20,11 @@ from quorumlog import outbox
 from quorumlog.outbox.brokers import rabbitmq_reader
 from quorumlog.outbox.consumer import loop as consumer
 from tests.library.outbox.account import Account
-from tests.library.outbox.brokers import Broker, aio_pika, broker, declare, on_each_broker
+from tests.library.outbox.brokers import Broker, aio_pika, broker, declare, on_brokers, on_each_broker
 from tests.library.outbox.kafka_broker import kafka, mock
 from tests.support import ROOT
 from tests.support.outbox_producer import Producer, connect_fast, until
-from tests.support.servers import Mariadb, Mysql, Postgres, Rabbitmq
+from tests.support.servers import Mariadb, Mysql, Postgres
 from tests.support.servers.kafka import MockKafka
 
 __all__ = ["broker", "mock"]
@@ -88,7 +88,7 @@ async def test_there_and_back(producer: Producer, account: Account, broker: Brok
     assert [each.state for each in outbox.find(producer.connect, key="张三")] == ["delivered"] * 4
 
 
-@pytest.mark.parametrize("broker", ["kafka", "classic", "quorum", "single"], indirect=True)
+@on_brokers("kafka", "classic", "quorum", "single")
 async def test_two_consumers_of_which_the_first_leaves(
     producer: Producer, account: Account, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,7 +115,7 @@ async def test_two_consumers_of_which_the_first_leaves(
         await until_paid_in_order(account, 200)
 
 
-@pytest.mark.parametrize("broker", ["kafka"], indirect=True)
+@on_brokers("kafka")
 async def test_offsets_follow_the_database_whatever_the_settings(
     producer: Producer, account: Account, broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -161,7 +161,7 @@ async def test_a_header_name_that_kafkas_client_cannot_decode(account: Account, 
     assert (stuck.key, stuck.behind) == ("ann@account", 1) and "not UTF-8" in stuck.reason
 
 
-@pytest.mark.parametrize("broker", ["classic"], indirect=True)
+@on_brokers("classic")
 async def test_properties_that_rabbitmqs_client_cannot_decode(
     account: Account, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,11 +216,11 @@ async def test_an_outage_of_the_database(
     gc.collect()  # while the warning is still ignored
 
 
-@pytest.mark.parametrize("broker", ["classic"], indirect=True)
+@on_brokers("classic")
 async def test_rabbitmq_crashes_and_loses_the_queue(
-    producer: Producer, account: Account, broker: Broker, servers: Any, caplog: pytest.LogCaptureFixture
+    producer: Producer, account: Account, broker: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server, name = servers(Rabbitmq), broker.url.removeprefix("rabbitmq://")
+    server, name = broker.server, broker.url.removeprefix("rabbitmq://")
     async with account.consumer(broker.url, **broker.settings) as running:
         await send(producer, broker, range(8))
         await until_paid_in_order(account, 8)
@@ -251,7 +251,7 @@ async def test_an_asynchronous_driver(
     await engine.dispose()
 
 
-@pytest.mark.parametrize("broker", ["kafka"], indirect=True)
+@on_brokers("kafka")
 async def test_a_consumer_as_a_process(
     producer: Producer, account: Account, broker: Broker, tmp_path: Path
 ) -> None:

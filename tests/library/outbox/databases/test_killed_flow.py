@@ -25,8 +25,7 @@ from tests.library.outbox.flow import KEYS, STEPS
 from tests.library.outbox.processes import DEADLINE_S, Process, ending
 from tests.support.outbox_producer import Producer, connect_fast
 from tests.support.ports import free_ports
-from tests.support.servers import KINDS, Rabbitmq
-from tests.support.servers.kafka import Kafka
+from tests.support.servers import KINDS
 
 __all__ = ["broker"]
 
@@ -114,8 +113,8 @@ def create_services(directory: Path, server: Any) -> tuple[Producer, Producer]:
     ("broker", "server", "form", "shares", "seed"),
     [
         ("kafka", "sqlite", "participant", False, 1),
-        ("classic", "sqlite", "participant", False, 2),
-        ("quorum", "sqlite", "batches", True, 3),
+        ("rabbitmq-classic", "sqlite", "participant", False, 2),
+        ("rabbitmq4-quorum", "sqlite", "batches", True, 3),
         ("kafka", "postgres", "function", False, 4),
         ("kafka", "postgres", "batches", True, 5),
         ("kafka", "mysql", "function", False, 6),
@@ -124,7 +123,7 @@ def create_services(directory: Path, server: Any) -> tuple[Producer, Producer]:
     indirect=["broker", "server"],
 )
 def test_each_order_ends_paid_or_reversed(
-    broker: Broker, server: Any, form: str, shares: bool, seed: int, servers: Any, tmp_path: Path, monkeypatch
+    broker: Broker, server: Any, form: str, shares: bool, seed: int, tmp_path: Path, monkeypatch
 ) -> None:
     shop, account = create_services(tmp_path, server)
     ports = dict(zip(("shop", "account"), free_ports(2), strict=True))
@@ -138,8 +137,7 @@ def test_each_order_ends_paid_or_reversed(
     with ExitStack() as all_ends:
         processes = kill_at_each_step(tmp_path, form, Random(seed), all_ends)
         processes += [run(tmp_path, all_ends, role) for role in ("relay", form)]
-        running_broker = servers(Kafka if "kafka" in broker.settings else Rabbitmq)
-        kill_at_random(tmp_path, [running_broker, *processes], account, Random(seed))
+        kill_at_random(tmp_path, [broker.server, *processes], account, Random(seed))
         (tmp_path / "closed").touch()
         wait_until((tmp_path / "sold").exists, tmp_path)
         orders = shop.select("SELECT * FROM orders ORDER BY number")

@@ -16,16 +16,16 @@ from quorumlog.outbox.relay import leases
 from quorumlog.tracing import resume_trace
 from tests.library.outbox.network import Endpoints, Proxy
 from tests.support.outbox_producer import Producer, largest_payload, until
-from tests.support.servers import Rabbitmq
+from tests.support.servers import Rabbitmq, Rabbitmq4
 
 aio_pika = pytest.importorskip("aio_pika")
 aiormq = pytest.importorskip("aiormq")
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def broker(servers: Any) -> Rabbitmq:
-    return servers(Rabbitmq)
+@pytest.fixture(params=[Rabbitmq, Rabbitmq4])
+def broker(request: pytest.FixtureRequest, servers: Any) -> Rabbitmq:
+    return servers(request.param)
 
 
 @asynccontextmanager

@@ -10,15 +10,18 @@ from uuid import uuid4
 
 import pytest
 
-from quorumlog.outbox.brokers import kafka_reader
+from quorumlog.outbox.brokers import kafka_reader, rabbitmq_reader
 from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.brokers.kafka_reader import KafkaReader
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
-from tests.library.outbox.brokers import Broker, aio_pika, broker
+from tests.library.outbox.brokers import Broker, aio_pika, broker, declare, on_brokers
 from tests.library.outbox.kafka_broker import kafka
+from tests.support.outbox_producer import until
 from tests.support.servers.kafka import Kafka
 
 __all__ = ["broker"]
+
+aiormq = pytest.importorskip("aiormq")
 
 pytestmark = pytest.mark.slow
 
@@ -179,7 +182,7 @@ async def publish(broker: Broker, *messages: Any) -> None:
             await channel.default_exchange.publish(message, broker.url.removeprefix("rabbitmq://"))
 
 
-@pytest.mark.parametrize("broker", ["classic"], indirect=True)
+@on_brokers("classic")
 async def test_rabbitmqs_headers(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
     reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60, "id")
     named = aio_pika.Message(b"1", headers={"id": 7, "message-key": "ann", "type": "sold"})
@@ -190,7 +193,7 @@ async def test_rabbitmqs_headers(broker: Broker, caplog: pytest.LogCaptureFixtur
     assert "no readable header 'id'" in second.problem and "stream" not in caplog.text
 
 
-@pytest.mark.parametrize("broker", ["stream"], indirect=True)
+@on_brokers("stream")
 async def test_a_rabbitmq_stream(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
     reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60)
     async with reader.subscribe():
@@ -198,3 +201,65 @@ async def test_a_rabbitmq_stream(broker: Broker, caplog: pytest.LogCaptureFixtur
             await publish(broker, aio_pika.Message(b"1"))
             await take(reader, 1)
     assert caplog.text.count("Use a quorum queue") == 1
+
+
+@pytest.fixture
+def checks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The queues that idle readers have asked about. They ask every 10 ms."""
+    asked, run = [], rabbitmq_reader._SubscriptionCheck.run
+
+    async def counted(self: Any, queue: str) -> None:
+        await run(self, queue)
+        asked.append(queue)
+
+    monkeypatch.setattr(rabbitmq_reader._SubscriptionCheck, "run", counted)
+    monkeypatch.setattr(rabbitmq_reader, "_CHECK_S", 0.01)
+    return asked
+
+
+@on_brokers("classic", "quorum")
+@pytest.mark.usefixtures("checks")
+@pytest.mark.parametrize(("is_replaced", "error"), [(False, "no queue"), (True, "subscription is gone")])
+async def test_a_queue_is_deleted_and_the_broker_does_not_say_so(
+    broker: Broker, is_replaced: bool, error: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    properties, name = aiormq.Connection._client_properties, broker.url.removeprefix("rabbitmq://")
+    monkeypatch.setattr(  # without the capability `consumer_cancel_notify`
+        aiormq.Connection, "_client_properties", lambda self, **_: properties(self, capabilities={})
+    )
+    reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60)
+    with pytest.raises(Exception, match=error):
+        async with reader.subscribe():
+            async with await aio_pika.connect(broker.server.url) as connection:
+                await (await connection.channel()).queue_delete(name)
+            if is_replaced:
+                await declare(broker.server, name)
+            await take(reader, 1)
+
+
+async def take_after_idling(broker: Broker, checks: list[str]) -> None:
+    reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60)
+    async with reader.subscribe():
+        taking = asyncio.create_task(take(reader, 1))
+        await until(lambda: taking.done() or len(checks) > 2 * rabbitmq_reader._MISSES_MAX)
+        await publish(broker, aio_pika.Message(b"1"))
+        assert [record.body for record in await taking] == [b"1"]
+
+
+@on_brokers("classic", "quorum", "single", "stream")
+async def test_an_idle_reader_keeps_its_subscription(broker: Broker, checks: list[str]) -> None:
+    await take_after_idling(broker, checks)
+
+
+@on_brokers("classic")
+async def test_a_reader_that_may_not_ask_about_its_queue(
+    broker: Broker, checks: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    declare_queue = aiormq.Channel.queue_declare
+
+    async def refused(self: Any, queue: str, *, passive: bool = False, **options: Any) -> Any:
+        """The releases here allow every passive declaration. They refuse a reserved name in the same way."""
+        return await declare_queue(self, "amq.reserved" if passive else queue, durable=passive, **options)
+
+    monkeypatch.setattr(aiormq.Channel, "queue_declare", refused)
+    await take_after_idling(broker, checks)

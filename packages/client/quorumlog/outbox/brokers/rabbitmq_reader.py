@@ -4,6 +4,10 @@ RabbitMQ distributes a queue's messages among all its subscribers, which would l
 process reads at a time, and the others stand by, while the relays of all of them deliver. The lock is an
 exclusive queue, which the broker deletes when its connection ends. An exclusive subscription would not do:
 quorum queues ignore that flag, and queues with a single active consumer refuse it.
+
+The broker does not always say that a subscription has ended. While RabbitMQ 4 starts, it already accepts
+clients, but takes its classic queues for crashed. If one is deleted then, its subscribers are not told, and
+stay attached to a queue that has no name any more. So an idle reader asks about its queue.
 """
 
 from __future__ import annotations
@@ -23,6 +27,9 @@ STANDBY_S: Final = 5.0
 """How often a process that stands by tries to take the lock. The broker logs each failure."""
 _CHECK_S: Final = 1.0
 """How often an idle reader checks that it still has its subscription."""
+_MISSES_MAX: Final = 5
+"""After this many checks in a row without a subscriber, the subscription is gone. One proves nothing, since a
+quorum queue also reports none while its leader does not answer."""
 _STREAM_HEADER: Final = "x-stream-offset"
 """RabbitMQ adds it to what it delivers from a stream. AMQP has no request for the type of a queue."""
 
@@ -43,6 +50,7 @@ class RabbitMqReader:
             raise ValueError("a consumer reads a queue, not an exchange. Write a slash in its name as %2F")
         self.problem = NOT_CONNECTED
         self._channel: Any = None
+        self._check: _SubscriptionCheck
         self._arrived: asyncio.Queue[Any] = asyncio.Queue()
         """Messages, at most as many as the prefetch count."""
         self._last_tag = 0
@@ -64,6 +72,8 @@ class RabbitMqReader:
             async with asyncio.timeout(self._timeout_s):
                 await channel.basic_qos(prefetch_count=2 * BATCH_RECORDS_MAX)
                 await channel.basic_consume(self._queue, self._arrived.put)
+                self._check = _SubscriptionCheck(await connection.channel(publisher_confirms=False))
+                await self._check.run(self._queue)
             self.problem = ""
             yield
         except asyncio.CancelledError:
@@ -96,11 +106,18 @@ class RabbitMqReader:
             await self._channel.basic_ack(self._last_tag, multiple=True)
 
     async def _next(self) -> Any:
-        while not self._channel.is_closed and self._channel.consumers:
+        while self._is_subscribed():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
                     return await self._arrived.get()
+            if self._is_subscribed():
+                async with asyncio.timeout(self._timeout_s):
+                    await self._check.run(self._queue)
         raise ConnectionError("the connection was closed, or the queue was deleted")
+
+    def _is_subscribed(self) -> bool:
+        """Return whether the subscription exists, as far as the broker has said."""
+        return not self._channel.is_closed and bool(self._channel.consumers)
 
     async def _try_lock(self, connection: Any) -> Any:
         """Return a channel of a connection that holds the lock; None if another one holds it."""
@@ -129,6 +146,36 @@ class RabbitMqReader:
                 " Let its producer set one, or correct id_header"
             )
         return Record(message_id, key, message.body, headers, problem)
+
+
+class _SubscriptionCheck:
+    """Finds out that the queue of a subscription was deleted, or replaced by another of the same name."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        """Not that of the subscription, because the broker closes a channel on which it refuses a request."""
+        self._is_allowed = True
+        self._counts_subscribers = False
+        """Whether the queue has ever reported one. A stream does not."""
+        self._misses = 0
+
+    async def run(self, queue: str) -> None:
+        """Raise an exception if the queue is missing, or has lost all its subscribers."""
+        from aiormq import ChannelAccessRefused
+
+        if not self._is_allowed:
+            return
+        try:
+            answer = await self._channel.queue_declare(queue, passive=True)
+        except ChannelAccessRefused:  # RabbitMQ 4.2.6 and 4.3.0 require the permission to configure the queue
+            self._is_allowed = False
+            return
+        if answer.consumer_count:
+            self._counts_subscribers, self._misses = True, 0
+        elif self._counts_subscribers:
+            self._misses += 1
+        if self._misses >= _MISSES_MAX:
+            raise ConnectionError("the subscription is gone: the queue may have been replaced")
 
 
 def _as_bytes(value: object) -> bytes:
