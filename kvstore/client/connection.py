@@ -24,7 +24,16 @@ import ngrpc
 from kvstore.client.acks import report_from
 from kvstore.client.endpoints import TLS_PREFIX
 from kvstore.client.errors import APPLIED_TRAILER, ClientError, Unavailable, classify
-from kvstore.pb import ack_pb2, backup_pb2, cluster_pb2, history_pb2, rpc_pb2, session_pb2, storage_pb2
+from kvstore.pb import (
+    ack_pb2,
+    archive_pb2,
+    backup_pb2,
+    cluster_pb2,
+    history_pb2,
+    rpc_pb2,
+    session_pb2,
+    storage_pb2,
+)
 from kvstore.printable import printable
 
 _RECONNECT_BACKOFF_MS_MAX = 500
@@ -144,6 +153,8 @@ WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchResponse, False,
 AUTHENTICATE: Final = Method(
     "/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse, False, _INTERRUPT
 )
+ARCHIVE_LOG: Final = Method("/quorumlogpb.Archive/Log", archive_pb2.ArchiveLogResponse, False, _HEDGE)
+ARCHIVE_BASE: Final = Method("/quorumlogpb.Archive/Base", archive_pb2.ArchiveBaseResponse, False, _INTERRUPT)
 SNAPSHOT: Final = Method("/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotResponse, False, _INTERRUPT)
 SESSIONS_OPEN: Final = Method(
     "/quorumlogpb.Sessions/Open", session_pb2.SessionsOpenResponse, False, _INTERRUPT

@@ -24,6 +24,7 @@
     alarms.py         which alarms are active, and which writes they refuse
     version.py        the version of etcd that a member reports
     backups.py        streams a backup, to our clients and to etcd's
+    archive.py        quorumlogpb.Archive: the log and the state, for a continuous backup
     differences.py    members whose state differs from that of the others
     room.py           refuses writes for which a disk has no room
     reserved.py       keeps clients from changing the keys below a reserved prefix
@@ -46,6 +47,7 @@ The services do not know the transport.
 from __future__ import annotations
 
 from kvstore.server.ack import AckService, checked_labels
+from kvstore.server.archive import ArchiveService
 from kvstore.server.auth import AuthService
 from kvstore.server.backups import BackupService
 from kvstore.server.calls import AnyMethod, BidiMethod, Call, Method, StreamMethod
@@ -99,6 +101,7 @@ def build_methods(context: ApiContext) -> dict[str, AnyMethod]:
         *StorageService(context).methods(),
         *HistoryService(context).methods(),
         *BackupService(context).methods(),
+        *ArchiveService(context).methods(),
     ]
     guards = Guards(context)
     leader = LeaderMonitor(lambda: reaches_leader(context.replica), context.settings.election_timeout_s)

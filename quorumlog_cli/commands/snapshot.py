@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
+from quorumlog_cli.commands import snapshot_archive
 from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
 from quorumlog_cli.console.arguments import add_command, count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
@@ -37,11 +38,15 @@ not modified.
 
 If its state is damaged and no other member is left, add --salvage. That saves the current version of every
 key that is intact, with the leases, users and roles but without the history, and lists what is lost.
+
+With --from, save a moment of the archive that `quorumlog snapshot follow` keeps, without asking the cluster.
+That needs space for a temporary copy of the state next to FILE.
 """
 _STATUS_HELP = """\
 Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
 FILE may also be one that `etcdctl snapshot save` took from quorumlog or from etcd.
-Exit status 2: FILE is not a complete snapshot.
+If FILE is the directory of `quorumlog snapshot follow`, list the spans that it can restore, and its gaps.
+Exit status 2: FILE is not a complete snapshot, or the archive is damaged.
 """
 _RESTORE_HELP = """\
 Create the data directory of a member of a new cluster that begins with the content of FILE. This needs no
@@ -116,8 +121,10 @@ def add_arguments(subparsers: Any) -> None:
     status = add_command(
         commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
     )
-    status.add_argument("file", metavar="FILE", help="a backup, or a snapshot of etcd")
+    status.add_argument("file", metavar="FILE", help="a backup, a snapshot of etcd, or an archive")
     status.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
+
+    snapshot_archive.add_arguments(commands, save, status)
 
     _add_restore(commands)
 
@@ -186,10 +193,16 @@ def _check_target(path: str, *, replaces: bool) -> None:
 def run_save(args: argparse.Namespace) -> Exit:
     path: str = args.file
     _check_target(path, replaces=args.force)
+    if args.archive is None and (args.time is not None or args.revision is not None):
+        raise UsageError(f"{'--revision' if args.time is None else '--time'} needs --from")
+    if args.archive is not None and args.data_dir:
+        raise UsageError("give either --from or --data-dir")
     if args.data_dir:
         return _save_stopped(args)
     if args.without_log or args.salvage:
         raise UsageError(f"{'--salvage' if args.salvage else '--without-log'} needs --data-dir")
+    if args.archive is not None:
+        return _save_archived(args)
 
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import RequestRefused
@@ -261,6 +274,32 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
         output.line(replayed_text(replayed))
         for line in _losses_text(losses) if args.salvage else ():
             output.line(line)
+
+    return print_locally(args, show, default_output="simple")
+
+
+def _save_archived(args: argparse.Namespace) -> Exit:
+    """Save a moment of the archive in --from."""
+    from quorumlog_server.archive.files import ArchiveRefused
+
+    path: str = args.file
+    with _part_file(path) as part:
+        try:
+            warnings = snapshot_archive.save_moment(args, part.file)
+            summary = _verify(part.file)
+            part.commit(replaces=args.force)
+        except ArchiveRefused as error:
+            complain(f"quorumlog {args.command}", f"nothing was saved: {error}")
+            return Exit.REFUSED
+        except OSError as error:
+            complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
+            return Exit.AFTERWARDS
+    _warn(args, warnings)
+
+    def show(output: Output) -> None:
+        _print_saved(output, path, summary)
+        if not output.is_json and args.revision is None:
+            output.line(f"it has the state of {snapshot_archive.time_text(summary.header.time_ms)}")
 
     return print_locally(args, show, default_output="simple")
 
@@ -378,6 +417,10 @@ def _verify(file: BinaryIO) -> SnapshotSummary:
 
 
 def run_status(args: argparse.Namespace) -> Exit:
+    if os.path.isdir(args.file):
+        return snapshot_archive.run_status(args)
+    if args.fail_if_silent:
+        raise UsageError(f"--fail-if-silent needs an archive, and {args.file} is not a directory")
     summary, keys = check_backup(args.file, skip_hash_check=args.skip_hash_check)
     _warn(args, summary.warnings)
 

@@ -34,9 +34,11 @@ class CommittedCommands:
         self._changed.set()
         self._changed.clear()
 
-    async def follow(self, after: LogIndex, check_serving: Callable[[], object]) -> AsyncIterator[Command]:
+    async def follow(
+        self, after: LogIndex, through: LogIndex | None, check_serving: Callable[[], object]
+    ) -> AsyncIterator[Command]:
         core, log = self._core, self._core.log
-        while True:
+        while through is None or after < through:
             # Also before an error, so that a reader that retries at once cannot block the event loop.
             await asyncio.sleep(0)
             check_serving()
@@ -51,7 +53,8 @@ class CommittedCommands:
                 self.is_awaited = True
                 await self._changed.wait()
                 continue
-            entries = log.entries(after + 1, core.applied_index + 1, READ_BYTES_MAX)
+            last = core.applied_index if through is None else min(through, core.applied_index)
+            entries = log.entries(after + 1, last + 1, READ_BYTES_MAX)
             after = entries[-1].index
             for index, term, kind, data in entries:
                 if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES:

@@ -456,6 +456,8 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         assert told(answer) == ("UNAVAILABLE", "rpc not supported for learner"), method
     assert not isinstance(client.call("/quorumlogpb.Ack/Get", ack_pb2.AckGetRequest()), Failure)
     assert client.channel.unary_unary("/quorumlogpb.Storage/Estimate")(b"", timeout=20)
+    assert client.channel.unary_unary("/quorumlogpb.Archive/Log")(b"", timeout=20)
+    assert list(client.channel.unary_stream("/quorumlogpb.Archive/Base")(b"", timeout=20))
     [kv] = client.call("KV/Range", RangeRequest(key=b"k", serializable=True)).kvs
     assert kv.value == b"v"
     assert client.call("Maintenance/Status", StatusRequest()).isLearner
@@ -475,7 +477,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
-        *("Open", "Enable", "Upgrade", "Estimate", "Readable", "Source"),
+        *("Open", "Enable", "Upgrade", "Estimate", "Readable", "Source", "Log", "Base"),
         *("RangeStream", "Watch", "Authenticate", *AUTH_METHODS),
     }
 

@@ -36,6 +36,8 @@ async def test_readers_get_a_producers_commands_in_order_across_handovers(tmp_pa
         assert first == second == third
         assert [job for _, job in first] == [job for job, error in enumerate(results) if error is None]
         assert await jobs_until_the_end(cluster.nodes[3], after=first[1][0]) == first[2:]
+        bounded = cluster.nodes[3].committed(first[0][0], through=first[2][0])
+        assert [command.index async for command in bounded] == [first[1][0], first[2][0]]
 
 
 async def test_an_uncommitted_command_is_not_yielded(tmp_path: Path) -> None:

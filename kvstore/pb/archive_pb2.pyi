@@ -1,0 +1,90 @@
+from kvstore.pb import rpc_pb2 as _rpc_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ArchiveLogRequest(_message.Message):
+    __slots__ = ("after",)
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    after: int
+    def __init__(self, after: _Optional[int] = ...) -> None: ...
+
+class ArchiveLogResponse(_message.Message):
+    __slots__ = ("header", "origin", "record")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    origin: ArchiveOrigin
+    record: ArchiveRecord
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., record: _Optional[_Union[ArchiveRecord, _Mapping]] = ...) -> None: ...
+
+class ArchiveBaseRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ArchiveBaseResponse(_message.Message):
+    __slots__ = ("header", "chunk")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
+    header: ArchiveHeader
+    chunk: bytes
+    def __init__(self, header: _Optional[_Union[ArchiveHeader, _Mapping]] = ..., chunk: _Optional[bytes] = ...) -> None: ...
+
+class ArchiveOrigin(_message.Message):
+    __slots__ = ("cluster_id", "members")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    members: _containers.RepeatedCompositeFieldContainer[ArchiveMember]
+    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ArchiveMember, _Mapping]]] = ...) -> None: ...
+
+class ArchiveMember(_message.Message):
+    __slots__ = ("id", "incarnation")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    incarnation: int
+    def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+
+class ArchiveHeader(_message.Message):
+    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FROM_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    origin: ArchiveOrigin
+    index: int
+    time_ms: int
+    revision: int
+    restored_from: bytes
+    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ...) -> None: ...
+
+class ArchiveRecord(_message.Message):
+    __slots__ = ("commands", "index", "revision", "time_ms")
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    commands: _containers.RepeatedCompositeFieldContainer[ArchivedCommand]
+    index: int
+    revision: int
+    time_ms: int
+    def __init__(self, commands: _Optional[_Iterable[_Union[ArchivedCommand, _Mapping]]] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
+class ArchivedCommand(_message.Message):
+    __slots__ = ("index", "term", "data")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    term: int
+    data: bytes
+    def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...

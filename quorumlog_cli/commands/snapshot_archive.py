@@ -1,0 +1,258 @@
+"""snapshot follow, and the forms of snapshot save and status that read its archive."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+from kvstore.text import durations
+from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.progress import Progress
+from quorumlog_cli.console.runner import print_locally, run
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+    from quorumlog_server.archive.survey import Moment, Survey, Target
+
+_FOLLOW_HELP = """\
+Keep a continuous backup of the cluster in the directory DIR, until this command is stopped. This archive has
+a copy of the state, its base, and every later write. `quorumlog snapshot save FILE --from DIR` turns any
+moment of it into an ordinary backup, and `quorumlog snapshot status DIR` verifies it.
+
+Give the endpoints of all members. The command outlasts their failures, and a full disk, and continues where
+it has stopped. It reports to standard error. With authentication, it needs the role root.
+"""
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def add_arguments(commands: Any, save: argparse.ArgumentParser, status: argparse.ArgumentParser) -> None:
+    """Register snapshot follow, and the options of `save` and `status` for an archive."""
+    save.add_argument(
+        "--from", dest="archive", metavar="DIR", help="save a moment of the archive of `snapshot follow`"
+    )
+    moment = save.add_mutually_exclusive_group()
+    moment.add_argument(
+        "--time",
+        type=_time_ms,
+        help="with --from: the state at this time, such as 2027-01-04T09:30:00Z. Without a zone it is local "
+        "time (default: the newest moment)",
+    )
+    moment.add_argument(
+        "--revision", metavar="N", type=count, help="with --from: the state right after this revision's write"
+    )
+    status.add_argument(
+        "--fail-if-silent",
+        metavar="DURATION",
+        type=_period_s,
+        help="for an archive: exit with status 5 if its newest moment is older than this, such as 5m",
+    )
+    follow = add_command(commands, "snapshot follow", run_follow, "keep a continuous backup", _FOLLOW_HELP)
+    follow.add_argument("directory", metavar="DIR", help="the archive, which is created if necessary")
+    for flag, default, text in (
+        ("--base-interval", "1d", "how often to take a new base. A restore replays the writes since one"),
+        ("--retention", "7d", "how long each moment can be restored. Older files are deleted"),
+    ):
+        text += " (default: %(default)s)"
+        follow.add_argument(flag, metavar="DURATION", type=_period_s, default=default, help=text)
+
+
+def _period_s(text: str) -> float:
+    try:
+        seconds = durations.duration_s(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if seconds < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is less than a second")
+    return seconds
+
+
+def _time_ms(text: str) -> int:
+    try:
+        return (datetime.fromisoformat(text).astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1)
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a date and time: write e.g. 2027-01-04T09:30:00Z, or '2027-01-04 10:30'"
+        ) from None
+
+
+def time_text(time_ms: int) -> str:
+    moment = _EPOCH + timedelta(milliseconds=time_ms)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+# follow
+
+
+def run_follow(args: argparse.Namespace) -> Exit:
+    import asyncio
+    import logging
+
+    from quorumlog_cli.console.signals import on_interrupt
+    from quorumlog_server.archive.archiver import Archiver
+    from quorumlog_server.archive.files import ArchiveRefused
+
+    command = f"quorumlog {args.command}"
+
+    class Reporter(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            level = "warning: " if record.levelno >= logging.WARNING else ""
+            complain(command, f"{time_text(int(record.created * 1000))} {level}{record.getMessage()}")
+
+    logger = logging.getLogger("quorumlog_server.archive")
+    logger.handlers, logger.propagate = [Reporter()], False
+    logger.setLevel(logging.INFO)
+
+    async def action(client: Client, output: Output) -> Exit:
+        archiver = Archiver(
+            client, args.directory, base_interval_s=args.base_interval, retention_s=args.retention
+        )
+        task = asyncio.create_task(archiver.run())
+        on_interrupt(task.cancel)
+        try:
+            with suppress(asyncio.CancelledError):
+                await task
+        except ArchiveRefused as error:
+            complain(command, f"refused: {error}")
+            return Exit.REFUSED
+        except OSError as error:
+            raise UsageError(f"cannot write to {args.directory}: {error.strerror or error}") from None
+        return Exit.OK
+
+    return run(args, action, is_write=False)
+
+
+# save --from
+
+
+@contextmanager
+def _reading(directory: str) -> Iterator[None]:
+    from quorumlog_server.archive.files import ArchiveRefused
+
+    try:
+        yield
+    except ArchiveRefused as error:
+        raise UsageError(str(error)) from None
+    except OSError as error:
+        raise UsageError(f"cannot read {error.filename or directory}: {error.strerror or error}") from None
+
+
+def _check_is_archive(survey: Survey, directory: str) -> None:
+    if not survey.files:
+        raise UsageError(f"{directory} is not an archive: it has no file of `quorumlog snapshot follow`")
+
+
+def save_moment(args: argparse.Namespace, file: BinaryIO) -> list[str]:
+    """Write a backup of the moment that `args` name, and return warnings. Raises ArchiveRefused,
+    UsageError, OSError."""
+    from tempfile import TemporaryDirectory
+
+    from kvstore.errors import ApiError
+    from kvstore.storage.errors import StateError
+    from quorumlog_server.archive import replay
+    from quorumlog_server.archive.files import ArchiveRefused, FileDamaged
+    from quorumlog_server.archive.survey import Target, survey_for
+
+    target = Target(args.time, args.revision)
+    parent, name = os.path.split(os.path.abspath(args.file))
+    with Progress() as progress:
+        with _reading(args.archive):
+            survey = survey_for(args.archive, target, progress.bar)
+        _check_is_archive(survey, args.archive)
+        if survey.plan is None:
+            raise ArchiveRefused(_refusal(survey, target))
+        try:
+            with TemporaryDirectory(prefix=f"{name}.", dir=parent) as work:
+                replay.save(survey, args.revision, work, file, progress.bar, old_format=args.old_format)
+        except (FileDamaged, StateError, ApiError, FileNotFoundError) as error:
+            raise ArchiveRefused(str(error)) from None
+    return survey.damage
+
+
+def _refusal(survey: Survey, target: Target) -> str:
+    """Say that `target` cannot be restored, and name the nearest moments that can."""
+    ends = [moment for span in survey.spans for moment in (span.first, span.last)]
+    if target.revision is not None:
+        what, wanted, moments = f"revision {target.revision}", target.revision, {m.revision: m for m in ends}
+    elif target.time_ms is not None:
+        what, wanted, moments = time_text(target.time_ms), target.time_ms, {m.time_ms: m for m in ends}
+    else:
+        what, wanted, moments = "its newest writes", len(ends), dict(enumerate(ends))
+    before = [moments[key] for key in sorted(moments) if key < wanted][-1:]
+    after = [moments[key] for key in sorted(moments) if key > wanted][:1]
+    nearest = [f"--time {time_text(each.time_ms)} (revision {each.revision})" for each in before + after]
+    advice = f"The nearest that it can: {' and '.join(nearest)}" if nearest else "It has no intact base"
+    return ". ".join([f"the archive cannot restore {what}", *survey.damage[:1], advice])
+
+
+# status
+
+
+def run_status(args: argparse.Namespace) -> Exit:
+    from quorumlog_cli.console.format import duration
+    from quorumlog_server.archive.survey import Survey
+
+    command, began_s = f"quorumlog {args.command}", time.time()
+    with _reading(args.file), Progress() as progress:
+        survey = Survey(args.file, on_progress=progress.bar)
+    _check_is_archive(survey, args.file)
+    newest_s = survey.spans[-1].last.time_ms / 1000 if survey.spans else -math.inf
+    # The time that the survey took does not count. The result is negative if the clock has gone back.
+    silent_s = max(began_s - newest_s, 0) + min(time.time() - newest_s, 0)
+    periods = list(_periods(survey))
+
+    def show(output: Output) -> None:
+        if output.is_json:
+            fields = {"cluster_id": survey.cluster_id, "files": len(survey.files), "damage": survey.damage}
+            spans = [{"restores": kind, "from": _json(a), "to": _json(b)} for kind, a, b in periods]
+            silence = round(max(silent_s, 0), 3) if survey.spans else None
+            output.json({**fields, "silent_s": silence, "spans": spans})
+            return
+        rows = [(_PERIODS[kind], *_cells(a), *_cells(b)) for kind, a, b in periods]
+        output.table(("RESTORES", "FROM", "REVISION", "TO", "REVISION"), rows)
+        age = f"the newest moment is {duration(silent_s)} old" if survey.spans else "no intact base"
+        output.line(f"cluster {survey.cluster_id:x}, {len(survey.files)} files, {age}")
+
+    status = print_locally(args, show, default_output="table")
+    for damage in survey.damage:
+        complain(command, damage)
+    if survey.damage:
+        return Exit.USAGE
+    if args.fail_if_silent and abs(silent_s) > args.fail_if_silent:  # a time in the future proves nothing
+        complain(command, f"the archive has no moment from the last {duration(args.fail_if_silent)}")
+        return Exit.NEGATIVE
+    return status
+
+
+_PERIODS: Final = {
+    "all": "any time or revision",
+    "revisions": "only by revision",
+    "nothing": "nothing (gap)",
+}
+
+
+def _periods(survey: Survey) -> Iterator[tuple[str, Moment | None, Moment | None]]:
+    """Yield the spans and what lies between them, each with what it restores: a key of _PERIODS."""
+    last = None
+    for span in survey.spans:
+        if last is not None:
+            yield "nothing" if span.follows_gap else "revisions", last, span.first
+        yield "all", span.first, span.last
+        last = span.last
+    if survey.ends_in_gap:
+        yield "nothing", last, None
+
+
+def _json(moment: Moment | None) -> dict[str, int] | None:
+    return None if moment is None else {"time_ms": moment.time_ms, "revision": moment.revision}
+
+
+def _cells(moment: Moment | None) -> tuple[str, str]:
+    return ("", "") if moment is None else (time_text(moment.time_ms), str(moment.revision))

@@ -1,0 +1,143 @@
+"""Rebuilds the state of a moment in a scratch store, and saves it as an ordinary backup."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from itertools import islice
+from typing import BinaryIO, Final
+
+from kvstore.auth.checked import only_if, split_checked
+from kvstore.batches import encode_batch, split_batch
+from kvstore.commands import KIND_BYTES, CommandKind, encode_command
+from kvstore.mvcc.sessions import in_sessions, split_tags
+from kvstore.pb.archive_pb2 import ArchiveRecord
+from kvstore.pb.command_pb2 import LeaseCommand, Leases, SessionCommand
+from kvstore.snapshots.progress import OnProgress
+from kvstore.store import Store
+from quorumlog_server.archive.files import BASE, ArchiveRefused, File, FileDamaged
+from quorumlog_server.archive.survey import Plan, Survey
+from raft import Command
+
+_BATCHES: Final = (CommandKind.PUTS, CommandKind.TXNS, CommandKind.WRITES)
+
+
+class _Replayed(Command):
+    __slots__ = ()
+    is_awaited = False
+
+
+def save(
+    survey: Survey,
+    revision: int | None,
+    work: str,
+    target: BinaryIO,
+    on_progress: OnProgress,
+    *,
+    old_format: bool = False,
+) -> None:
+    """Write a backup of the moment that `survey` has planned. `revision`: stop at the write that makes this
+    revision. `work`: an empty scratch directory. Raises ArchiveRefused, FileDamaged, StateError, OSError."""
+    assert survey.plan is not None
+    moment = survey.plan.moment
+    header = moment.base.header()
+    assert header is not None
+    segments = [file for file in survey.files if file.kind != BASE and file.number >= moment.base.number]
+    with closing(Store(work, base=header.restored_from)) as store:
+        _load(store, moment.base, header.index, on_progress)
+        _replay(store, segments, survey.plan, revision, on_progress)
+        if revision not in (None, store.revision):
+            raise ArchiveRefused(f"the replay has reached revision {store.revision} instead of {revision}")
+
+        async def write() -> None:
+            async for piece in store.backup(survey.cluster_id, 0, moment.time_ms, old_format=old_format):
+                target.write(piece)
+                on_progress("saving", min(target.tell() / size_bytes, 1.0))
+
+        size_bytes = os.path.getsize(moment.base.path) + store.written_bytes  # an estimate
+        asyncio.run(write())
+
+
+def _load(store: Store, base: File, index: int, on_progress: OnProgress) -> None:
+    sink, size_bytes, read_bytes = store.begin_restore(), os.path.getsize(base.path), 0
+    try:
+        for chunk in islice(base.payloads(), 1, None):
+            sink.write(chunk)
+            read_bytes += len(chunk)
+            on_progress("loading", read_bytes / size_bytes)
+        sink.finish()
+    except ValueError as error:
+        raise ArchiveRefused(f"{base.name} does not hold a valid state: {error}") from None
+    sink.commit()
+    store.restore(sink, index)
+
+
+def _replay(
+    store: Store, segments: list[File], plan: Plan, revision: int | None, on_progress: OnProgress
+) -> None:
+    start, end = store.applied_index, max(plan.moment.log_index, plan.through)
+    records = _records_after(start, segments)
+    while store.applied_index < end:
+        record = next(records)
+        commands = [_Replayed(c.index, c.term, c.data) for c in record.commands if c.index > start]
+        if revision is not None and record.index > plan.moment.log_index:
+            if _apply_until(store, commands, revision):
+                return
+            commands = []
+        store.apply(commands, record.index)
+        if record.revision not in (0, store.revision):
+            raise ArchiveRefused(
+                f"the replay has revision {store.revision} at log entry {record.index}, where the cluster "
+                f"had {record.revision}"
+            )
+        while not store.is_swept:  # or compacted history would fill the scratch directory
+            store.sweep_slice()
+        if store.flush_wanted():
+            store.flush()
+        on_progress("replaying", (record.index - start) / (end - start))
+
+
+def _records_after(index: int, segments: list[File]) -> Iterator[ArchiveRecord]:
+    """Yield the records that continue the log after `index`. Raises ArchiveRefused where there is none."""
+    for file in segments:
+        with suppress(FileDamaged):  # the next segment may have the rest again
+            if (header := file.header()) is None or header.index > index:
+                break
+            for record in map(ArchiveRecord.FromString, islice(file.payloads(), 1, None)):
+                if record.index > index:
+                    index = record.index
+                    yield record
+    raise ArchiveRefused(f"the archive has changed, and lacks the log entries after {index}")
+
+
+def _apply_until(store: Store, commands: list[_Replayed], revision: int) -> bool:
+    """Apply one write at a time. Stop and return True when the store has this revision."""
+    for command in commands:
+        for data in single_writes(command.data):
+            # The entry counts as applied only after its last write.
+            store.apply([_Replayed(command.index, command.term, data)], command.index - 1)
+            if store.revision >= revision:
+                return True
+    return False
+
+
+def single_writes(command: bytes) -> Iterator[bytes]:
+    """Split a command into ones with the same total effect, each of which makes at most one revision."""
+    precondition, inner = split_checked(command)
+    kind, body = inner[0] if inner else 0, inner[KIND_BYTES:]
+    if precondition is not None:
+        yield from (only_if(precondition, each) for each in single_writes(inner))
+    elif kind in _BATCHES:
+        yield from (encode_batch(CommandKind(kind), [each]) for each in split_batch(inner))
+    elif kind == CommandKind.SESSION:
+        session = SessionCommand.FromString(body)
+        for tag, each in zip(split_tags(session.tags), single_writes(session.command), strict=True):
+            yield in_sessions([tag], each)
+    elif kind == CommandKind.LEASE and (expired := LeaseCommand.FromString(body).expire.ids):
+        for lease_id in expired:
+            alone = LeaseCommand(expire=Leases(ids=[lease_id]))
+            yield encode_command(CommandKind.LEASE, alone.SerializeToString())
+    else:
+        yield command

@@ -1,0 +1,175 @@
+"""Verifies an archive, and finds the moments that it can restore.
+
+A record that the archiver received while it was up to date is a *moment*: the state at its index had every
+write that was acknowledged before the poll, and none from after its time. A moment can be restored if an
+intact base and all commands since lead to it. Such moments form *spans*.
+
+The log has no times. So if the archiver was away, and has fetched the commands later, each of their revisions
+can be restored, but none of the times in between: a new span begins. So it does when the clock steps back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvstore.pb.archive_pb2 import ArchiveHeader, ArchiveRecord
+from kvstore.snapshots.progress import OnProgress, no_progress
+from quorumlog_server.archive.files import BASE, File, FileDamaged, intact_header, list_files
+
+MOMENT_AGE_MS_MAX: Final = 5000
+"""A moment stands for the time until the next one, if that follows so soon or has the same state. This covers
+an election."""
+
+
+class Moment(NamedTuple):
+    log_index: int
+    revision: int
+    time_ms: int
+    base: File
+    """The newest base that leads to it."""
+
+
+@dataclass(slots=True)
+class Span:
+    first: Moment
+    last: Moment
+    follows_gap: bool
+    """Whether commands are missing before it. Otherwise only their times are unknown."""
+
+
+class Target(NamedTuple):
+    """The moment that a user asks for. With neither field, the newest."""
+
+    time_ms: int | None = None
+    revision: int | None = None
+
+    def is_between(self, earlier: Moment | ArchiveHeader, later: Moment | None = None) -> bool:
+        """Whether it is reached after `earlier`, and before the end of the moment `later`."""
+        if self.revision is not None:
+            return earlier.revision < self.revision and (later is None or self.revision <= later.revision)
+        if self.time_ms is not None:
+            return earlier.time_ms <= self.time_ms and (later is None or self.time_ms < later.time_ms)
+        return later is None
+
+
+NEWEST: Final = Target()
+
+
+class Plan(NamedTuple):
+    """How to restore a target: replay up to `moment`, and if necessary on to the log index `through`."""
+
+    moment: Moment
+    through: int
+
+
+class Survey:
+    """Reads an archive once, from the files with the number `first` on. The archiver may be running.
+    Raises ArchiveRefused, OSError."""
+
+    def __init__(
+        self, directory: str, target: Target = NEWEST, first: int = 0, on_progress: OnProgress = no_progress
+    ) -> None:
+        self.files = [file for file in list_files(directory) if file.number >= first]
+        self.cluster_id = 0
+        self.spans: list[Span] = []
+        self.damage: list[str] = []
+        self.plan: Plan | None = None
+        """None if `target` cannot be restored."""
+        self.ends_in_gap = False
+        """Whether the archive has, or had, commands after its last span that no base leads to."""
+        self._target = target
+        self._bases: list[Moment] = []
+        """The intact bases that the log has not reached yet."""
+        self._base: File | None = None
+        """The base that leads to `_index`."""
+        self._index = self._segment = 0
+        for done, file in enumerate(self.files):
+            try:
+                with suppress(FileNotFoundError):  # it was old, and the archiver has just deleted it
+                    for _ in self._read(file):
+                        on_progress("verifying", done / len(self.files))
+            except FileDamaged as error:
+                self.damage.append(str(error))
+                self.ends_in_gap |= file.kind != BASE
+        self._finish()
+
+    def _finish(self) -> None:
+        through = 0 if self._base is None or self._bases else self._index
+        self._leave_log(before=2**64)
+        if self._target == NEWEST and self.spans and not self.ends_in_gap:
+            self.plan = Plan(self.spans[-1].last, through)
+
+    def _read(self, file: File) -> Iterator[None]:
+        if file.kind != BASE:
+            if self._segment and file.number != self._segment + 1:
+                self.damage.append(f"the segments between {self._segment} and {file.number} are missing")
+            self._segment = file.number
+        if (header := file.header()) is None:
+            return
+        self.cluster_id = self.cluster_id or header.origin.cluster_id
+        if header.origin.cluster_id != self.cluster_id:
+            raise FileDamaged(file, 0, f"it belongs to another cluster, {header.origin.cluster_id:x}")
+        if file.kind == BASE:
+            yield from (None for _ in file.payloads())
+            self._bases.append(Moment(header.index, header.revision, header.time_ms, file))
+            self.ends_in_gap = False
+            return
+        if header.index != self._index:
+            self._base, self._index = None, header.index
+            self._leave_log(before=header.index)
+        for payload in islice(file.payloads(), 1, None):
+            self._add_record(ArchiveRecord.FromString(payload))
+            yield
+
+    def _leave_log(self, before: int) -> None:
+        """Add the bases before this index, which the log never reaches. Each is a span of one moment."""
+        while self._bases and self._bases[0].log_index < before:
+            self._add(self._bases.pop(0), follows_gap=True)
+
+    def _add_record(self, record: ArchiveRecord) -> None:
+        self._index = record.index
+        follows_gap = self._base is None
+        while self._bases and self._bases[0].log_index <= record.index:
+            base = self._bases.pop(0)
+            self._base = base.base
+            if follows_gap and (base.log_index < record.index or not record.revision):
+                self._add(base._replace(time_ms=min(base.time_ms, record.time_ms)), follows_gap=True)
+                follows_gap = False
+        self.ends_in_gap = self._base is None and not self._bases
+        if self._base is not None and record.revision:
+            self._add(Moment(record.index, record.revision, record.time_ms, self._base), follows_gap)
+
+    def _add(self, moment: Moment, follows_gap: bool) -> None:
+        last = None if follows_gap else self.spans[-1].last
+        is_same_span = last is not None and (
+            last.time_ms <= moment.time_ms
+            and (moment.time_ms - last.time_ms <= MOMENT_AGE_MS_MAX or moment.log_index == last.log_index)
+        )
+        if is_same_span:
+            self.spans[-1].last = moment
+        else:
+            self.spans.append(Span(moment, moment, follows_gap))
+        if self.plan is not None:
+            return  # if the clock has shown a time twice, the first counts
+        if last is not None and self._target.is_between(last, moment):
+            if self._target.revision is not None:
+                self.plan = Plan(last, moment.log_index)
+            elif is_same_span:
+                self.plan = Plan(last, 0)
+        elif moment.revision == self._target.revision or moment.time_ms == self._target.time_ms:
+            self.plan = Plan(moment, 0)
+
+
+def survey_for(directory: str, target: Target, on_progress: OnProgress) -> Survey:
+    """Return a survey with a plan for `target`, from as few files as possible; or else one of all files."""
+    for file in reversed(list_files(directory)):
+        if file.kind == BASE and (header := intact_header(file)) and target.is_between(header):
+            survey = Survey(directory, target, file.number, on_progress)
+            if survey.plan is not None:
+                return survey
+            break
+    return Survey(directory, target, on_progress=on_progress)

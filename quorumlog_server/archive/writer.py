@@ -1,0 +1,163 @@
+"""Appends to an archive, and deletes its old files.
+
+Each record is synced before the next one is written. So a crash, or a write that fails, leaves at most a torn
+record at the end of the open segment, and an unfinished base. `Writer.recover` removes both.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import takewhile
+from typing import BinaryIO, Final
+
+from kvstore.pb.archive_pb2 import ArchivedCommand, ArchiveHeader, ArchiveOrigin, ArchiveRecord
+from kvstore.snapshots.progress import OnProgress
+from quorumlog_server.archive import files
+from quorumlog_server.archive.files import ArchiveRefused, File, FileDamaged, intact_header, list_files
+from quorumlog_server.files import part_file
+from raft import sync_file, sync_path
+
+logger = logging.getLogger(__name__)
+
+SEGMENT_BYTES_MAX: Final = 64 * 1024 * 1024
+SEGMENT_S_MAX: Final = 300.0
+"""A copy of only the finished files lacks at most this much."""
+
+
+@contextmanager
+def locked(directory: str) -> Iterator[None]:
+    """Create the directory if necessary, and keep other archivers out. Raises ArchiveRefused, OSError."""
+    os.makedirs(directory, 0o700, exist_ok=True)
+    sync_path(os.path.dirname(os.path.abspath(directory)))
+    with open(os.path.join(directory, "lock"), "ab", opener=_private) as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ArchiveRefused(f"another `quorumlog snapshot follow` is writing to {directory}") from None
+        for name in os.listdir(directory):
+            if name.endswith(files.BASE + part_file.SUFFIX):
+                os.unlink(os.path.join(directory, name))
+        yield
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+class Writer:
+    """Writes the segments of a locked archive. After an OSError, call `recover` before anything else."""
+
+    def __init__(self, directory: str, segment_s: float) -> None:
+        """`segment_s`: finish each segment after this time at the latest."""
+        self._directory = directory
+        self._segment_s = min(segment_s, SEGMENT_S_MAX)
+        self._file: BinaryIO | None = None
+        self._opened_s = 0.0
+        self.number = 0
+        """That of the newest segment."""
+        self.origin: ArchiveOrigin | None = None
+        self.index: int | None = None
+        """The log index up to which the archive is complete; None if it has no segment."""
+        self.last_command: ArchivedCommand | None = None
+
+    def recover(self) -> None:
+        """Find the end of the archive, and finish a segment that was left open."""
+        self.close()
+        self.index = self.last_command = None
+        found = list_files(self._directory)
+        if found and found[-1].kind == files.OPEN_SEGMENT and intact_header(found[-1]) is None:
+            os.unlink(found.pop().path)
+        self.number = found[-1].number if found else 0
+        for file in reversed(found):
+            if (header := intact_header(file)) is not None:
+                self.origin = header.origin
+                if file.kind != files.BASE:
+                    return self._recover_segment(file, header)
+
+    def _recover_segment(self, file: File, header: ArchiveHeader) -> None:
+        self.index, size_bytes = header.index, len(files.MAGIC)
+        try:
+            for position, payload in enumerate(file.payloads()):
+                size_bytes += files.HEAD_BYTES + len(payload)
+                if position:
+                    self._advance(ArchiveRecord.FromString(payload))
+        except FileDamaged as error:
+            logger.warning("%s. The commands from there on are fetched again", error)
+        if file.kind == files.OPEN_SEGMENT:
+            os.truncate(file.path, size_bytes)
+            self._file = open(file.path, "ab", buffering=0)  # noqa: SIM115
+            self.finish_segment()
+
+    def append(self, origin: ArchiveOrigin, record: ArchiveRecord, *, after: int) -> None:
+        """Durably append the commands that follow the index `after`."""
+        if self._file is not None and (
+            (origin, after) != (self.origin, self.index)
+            or self._file.tell() >= SEGMENT_BYTES_MAX
+            or time.monotonic() - self._opened_s >= self._segment_s
+        ):
+            self.finish_segment()
+        data = files.pack_record(record.SerializeToString())
+        if self._file is None:
+            path = File(self._directory, self.number + 1, files.OPEN_SEGMENT).path
+            self._file = open(path, "xb", buffering=0, opener=_private)  # noqa: SIM115
+            self._write(files.pack_header(ArchiveHeader(origin=origin, index=after, time_ms=record.time_ms)))
+            sync_path(self._directory)
+            self.number, self.origin, self._opened_s = self.number + 1, origin, time.monotonic()
+        self._write(data)
+        if after != self.index:
+            self.last_command = None
+        self._advance(record)
+
+    def _advance(self, record: ArchiveRecord) -> None:
+        self.index = record.index
+        if record.commands:
+            self.last_command = record.commands[-1]
+
+    def _write(self, data: bytes) -> None:
+        assert self._file is not None
+        try:
+            while data:
+                data = data[self._file.write(data) :]
+            sync_file(self._file.fileno(), data_only=True)
+        except OSError:
+            self.close()
+            raise
+
+    def finish_segment(self) -> None:
+        """Finish the open segment, if there is one. It never changes again."""
+        if self._file is not None:
+            path = self._file.name
+            self._write(files.END)
+            self.close()
+            os.rename(path, path.removesuffix(files.OPEN_SEGMENT) + files.SEGMENT)
+            sync_path(self._directory)
+
+    def close(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+
+def delete_before(directory: str, time_ms: int, on_progress: OnProgress) -> None:
+    """Delete the files that no moment from `time_ms` on needs. The base that replaces them is verified first.
+    Blocking. Raises OSError."""
+    found = list_files(directory)
+    headers = ((file, intact_header(file)) for file in found if file.kind == files.BASE)
+    # Not all that look old: the clock may have been wrong for a later base.
+    old = list(takewhile(lambda each: each[1] is None or each[1].time_ms <= time_ms, headers))
+    for base, _ in reversed(old):
+        needless = [file for file in found if file.number < base.number]
+        if not needless:
+            return
+        with suppress(FileDamaged):
+            for _ in base.payloads():
+                on_progress("verifying", 0.0)
+            for file in needless:
+                os.unlink(file.path)
+            logger.info("deleted %d files before %s", len(needless), base.name)
+            return

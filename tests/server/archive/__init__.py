@@ -1,0 +1,1 @@
+"""Tests of quorumlog_server.archive: the continuous backup."""

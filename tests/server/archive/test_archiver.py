@@ -1,0 +1,220 @@
+"""The archiver, with a real member in the same process."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import shutil
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from kvstore.client import Client, PermissionDenied
+from kvstore.client.connection import ARCHIVE_LOG
+from kvstore.pb.archive_pb2 import ArchiveLogRequest
+from kvstore.server import archive as service
+from kvstore.server import auth
+from quorumlog_server.archive import archiver, writer
+from quorumlog_server.archive.archiver import Archiver
+from quorumlog_server.archive.files import ArchiveRefused
+from quorumlog_server.archive.survey import Survey, Target
+from raft import Compacted, Node
+from tests.server.archive.archives import flip, hash_of, restored, saved
+from tests.support.cluster.cluster import wait_until
+from tests.support.members import config_for, running, served
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    for name in ("POLL_S", "RETRY_S", "IDLE_RECORD_S"):
+        monkeypatch.setattr(archiver, name, 0.01)
+
+
+@pytest.fixture
+def directory(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def config(tmp_path):
+    return config_for(tmp_path / "data")
+
+
+@asynccontextmanager
+async def member(config):
+    async with running(config), Client(config.advertise_client_urls[0]) as client:
+        await served(client)
+
+        async def knows_its_directory():
+            return (await client._calls.read(ARCHIVE_LOG, ArchiveLogRequest())).origin.members
+
+        await wait_until(knows_its_directory, "the member has recorded its incarnation", poll_s=0.01)
+        yield client
+
+
+@pytest.fixture
+async def client(config):
+    async with member(config) as client:
+        yield client
+
+
+def run(client, directory, *, base_interval_s=1000, retention_s=1000):
+    return Archiver(client, str(directory), base_interval_s=base_interval_s, retention_s=retention_s).run()
+
+
+@asynccontextmanager
+async def following(client, directory, **settings):
+    """Archive during the block, and until the archive has the cluster's last revision."""
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(run(client, directory, **settings))
+        await caught_up(client, directory)
+        yield
+        await caught_up(client, directory)
+        task.cancel()
+
+
+async def caught_up(client, directory):
+    revision = (await client.put("last", "")).header.revision
+
+    async def has_it():
+        with suppress(FileNotFoundError):
+            plan = Survey(str(directory)).plan
+            return plan and plan.moment.revision >= revision
+
+    await wait_until(has_it, "the archive is up to date", poll_s=0.01)
+
+
+async def assert_restores(client, directory, revision=None):
+    revision, found = await asyncio.to_thread(lambda: hash_of(saved(directory, Target(revision=revision))))
+    assert found == (await client.hash_kv(client.endpoints[0], revision=revision)).hash
+
+
+async def test_a_restart_resumes_and_leaves_finished_files_alone(client, directory, monkeypatch):
+    monkeypatch.setattr(service, "BULK_REPLY_BYTES", 1000)
+    async with following(client, directory):
+        with pytest.raises(ArchiveRefused, match="another `quorumlog snapshot follow`"):
+            await run(client, directory)
+    before = {path: path.read_bytes() for path in directory.iterdir()}
+    await client.storage_upgrade()
+    missed = [(await client.put(f"k{n}", "v" * 5000)).header.revision for n in range(5)]
+    async with following(client, directory):
+        await client.delete_prefix("k")
+    assert {path: path.read_bytes() for path in before} == before
+    assert len(list(directory.glob("*.qbase"))) == 1
+    assert {path.stat().st_mode & 0o77 for path in (directory, *directory.iterdir())} == {0}
+    await assert_restores(client, directory, missed[2])
+    await assert_restores(client, directory)
+
+
+async def test_the_archive_lacks_the_key_that_signs_tokens(client, directory, monkeypatch):
+    keys = []
+    real = auth.secrets.token_bytes
+    monkeypatch.setattr(auth.secrets, "token_bytes", lambda size=32: keys.append(real(size)) or keys[-1])
+    for user in ("root", "ada"):
+        await client.auth.user_add(user, "secret")
+    await client.auth.user_grant_role("root", "root")
+    await client.auth.enable()
+    async with Client(client.endpoints, user="ada", password="secret") as ada:
+        with pytest.raises(PermissionDenied):
+            await run(ada, directory)
+    async with Client(client.endpoints, user="root", password="secret") as root, following(root, directory):
+        await root.auth.disable()
+        await client.auth.enable()  # the base has one key, and this command another
+    keys = [key for key in keys if len(key) == auth.KEY_BYTES]
+    data = b"".join(path.read_bytes() for path in directory.iterdir())
+    assert len(keys) >= 2 and not any(key in data for key in keys)
+    with restored(await asyncio.to_thread(saved, directory)) as store:
+        assert store.auth.is_enabled and set(store.auth.users) == {"root", "ada"} and not store.auth.token_key
+
+
+async def test_a_full_disk_loses_nothing(client, directory, monkeypatch, caplog):
+    is_reached = asyncio.Event()
+
+    def fail(*_, **__):
+        is_reached.set()
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with following(client, directory):
+        with monkeypatch.context() as patch:
+            patch.setattr(writer, "sync_file", fail)
+            await is_reached.wait()
+            revision = (await client.put("k", "v")).header.revision
+    assert "No space left on device" in caplog.text
+    await assert_restores(client, directory, revision)
+
+
+async def test_a_base_is_usable_although_the_log_is_compacted_meanwhile(client, directory, monkeypatch):
+    began, may_end, first_index = asyncio.Event(), asyncio.Event(), 0
+    chunks, committed = service._chunks, Node.committed
+
+    async def slow_chunks(*arguments):
+        began.set()
+        await may_end.wait()
+        async for chunk in chunks(*arguments):
+            yield chunk
+
+    def compacting(node, after, *, through):
+        nonlocal first_index
+        if after < first_index:
+            raise Compacted("gone")
+        first_index = after
+        return committed(node, after, through=through)
+
+    async def write_during_base():
+        await began.wait()
+        revision = (await client.put("k", "v")).header.revision
+        index = (await client.status(client.endpoints[0])).raft_applied_index
+        await wait_until(lambda: asyncio.sleep(0, first_index >= index), "the put is compacted", poll_s=0.01)
+        may_end.set()
+        return revision
+
+    monkeypatch.setattr(service, "_chunks", slow_chunks)
+    monkeypatch.setattr(Node, "committed", compacting)
+    writing = asyncio.create_task(write_during_base())
+    async with following(client, directory):
+        pass
+    assert len(Survey(str(directory)).spans) == 1
+    await assert_restores(client, directory, await writing)
+
+
+async def test_a_restart_replaces_a_damaged_base(client, directory):
+    async with following(client, directory):
+        pass
+    flip(next(directory.glob("*.qbase")), -20)
+    async with following(client, directory):
+        pass
+    await assert_restores(client, directory)
+
+
+async def test_new_bases_are_taken_and_old_files_deleted(client, directory):
+    async with following(client, directory, base_interval_s=0.05, retention_s=0.05):
+        first = directory / "0000000001.qlog"
+        await wait_until(
+            lambda: asyncio.sleep(0, not list(directory.glob(f"{first.name}*"))), "it is deleted"
+        )
+    await assert_restores(client, directory)
+
+
+@pytest.mark.slow
+async def test_another_cluster_with_the_same_id_is_refused(config, directory, tmp_path):
+    data, older = tmp_path / "data", tmp_path / "older"
+    async with member(config):
+        pass
+    shutil.copytree(data, older)
+    async with member(config) as client, following(client, directory):
+        pass
+    before = sorted(directory.iterdir())
+
+    shutil.rmtree(data)
+    async with member(config) as client:
+        with pytest.raises(ArchiveRefused, match="all its data directories are new"):
+            await run(client, directory)
+
+    shutil.rmtree(data)
+    shutil.copytree(older, data)
+    async with member(config) as client:
+        for _ in range(10):
+            await client.put("other", "history")
+        with pytest.raises(ArchiveRefused, match="does not have the archive's entry"):
+            await run(client, directory)
+    assert sorted(directory.iterdir()) == before
