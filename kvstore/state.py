@@ -71,6 +71,7 @@ from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_backgr
 from kvstore.snapshots import queries
 from kvstore.snapshots.background_hash import BackgroundHash
 from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_end, snapshot_pieces
+from kvstore.snapshots.checkpoint import CheckpointSource
 from kvstore.snapshots.records import gather_records, pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
@@ -494,8 +495,15 @@ class State(ABC):
                 whole.append((record, head_of(record, value)[:-HEADER_BYTES] + stored))
         yield pack_records(whole)
 
+    def open_checkpoint(self) -> SnapshotSource:
+        """Open the files of the current state to send to another member. Raises ApiError, StateError,
+        OSError."""
+        self._check_usable()
+        self.finish_write()
+        return CheckpointSource(self._db, self.applied_index, self._view)
+
     def open_snapshot(self) -> SnapshotSource:
-        """Open a snapshot of the current state to send to another member. Raises ApiError, StateError."""
+        """Open the records of the current state to send to another member. Raises ApiError, StateError."""
         self._check_usable()
         database = self._database
         return StateSource(

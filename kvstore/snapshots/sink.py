@@ -1,17 +1,14 @@
 """Receives a snapshot from another member: builds it next to the current state, checks it, and switches.
 
-    write     puts records into a LevelDB in a new slot (kvstore.storage.slots)
-    finish    flushes, closes, syncs; reopens it as at startup, and counts the records. The new state must
-              contain the latest changes of the current one. Otherwise the cluster has lost writes that this
-              member has applied
+    write     gives each chunk to a builder, which fills a new slot (kvstore.storage.slots). The first chunk
+              shows whether files arrive (checkpoint_builder.py) or records (record_builder.py)
+    finish    lets the builder verify the state, and syncs it. The new state must contain the latest changes
+              of the current one. Otherwise the cluster has lost writes that this member has applied
     commit    activates the slot: from here on a restart finds this state
     take      hands the database over to the store
 
 kvstore.storage.slots lists what a crash leaves at each step. All but `take` are called in a thread of the
 runtime, one after the other. If the store is closed meanwhile, it waits for the call in progress.
-
-Records arrive in key order, except for the latest versions of large values (shared_values.py), of which
-LevelDB gets only pointers. So its tables need little compaction, and a small memtable is enough.
 """
 
 from __future__ import annotations
@@ -22,33 +19,34 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
-from kvstore.mvcc.keys import (
-    EVENT,
-    EVENT_END,
-    EVENT_PUT,
-    FORMAT,
-    FORMAT_WITH_VALUE_FILES,
-    META_POSITION,
-    POSITION,
-    unpack_revision,
-)
-from kvstore.snapshots.chunks import ChunkDecoder, position_of
-from kvstore.snapshots.record_checks import RecordChecks
-from kvstore.snapshots.shared_values import unshare_values
-from kvstore.storage import leveldb, plyvel, repair, slots
+from kvstore.mvcc.keys import EVENT, EVENT_END, EVENT_PUT, META_POSITION, POSITION, unpack_revision
+from kvstore.snapshots import checkpoint
+from kvstore.snapshots.checkpoint_builder import CheckpointBuilder
+from kvstore.snapshots.record_builder import RecordBuilder
+from kvstore.storage import plyvel, slots
 from kvstore.storage.database import Database
-from kvstore.storage.errors import HistoriesDiverged, StateFailed, reason_of
+from kvstore.storage.errors import HistoriesDiverged, StateFailed, StateWorkStopped, reason_of
 
 logger = logging.getLogger(__name__)
-
-MEMTABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 COMPARED_MAX: Final = 64
 """How many of the current state's latest events are looked up in the received state."""
 
-_COUNTED_AT_ONCE: Final = 4096
+
+class Builder(Protocol):
+    """Builds a state in an empty slot. Its methods raise ValueError for bad data, and also StateError,
+    OSError and plyvel.Error."""
+
+    def write(self, data: bytes) -> None:
+        """Take the next chunk."""
+
+    def finish(self, should_stop: Callable[[], bool]) -> Database:
+        """Verify the complete state, and return it with nothing left to flush."""
+
+    def close(self) -> None:
+        """Close all files, at any stage."""
 
 
 class _Stage(Enum):
@@ -88,13 +86,14 @@ class StateSink:
         diverged: Callable[[HistoriesDiverged], object],
         commit_failed: Callable[[Exception], None],
         space_problem: Callable[[], str],
+        spare_bytes: Callable[[], float],
     ) -> None:
         """Create a new slot in the state directory `path`.
 
         `base`: the backup that the state must have been restored from. `newest`: the result of `newest_puts`
         for the current state. `diverged` is called if the received state lacks one of those puts, and
         `commit_failed` if it is unknown which state a restart would find. `space_problem` returns "" if the
-        disk has more space than the member itself needs. Raises OSError, StateError.
+        disk has more space than the member itself needs, and `spare_bytes` how much more. Raises OSError.
         """
         self._path = path
         self._base = base
@@ -102,56 +101,40 @@ class StateSink:
         self._diverged = diverged
         self._commit_failed = commit_failed
         self._space_problem = space_problem
+        self._spare_bytes = spare_bytes
         self._lock = threading.Lock()
         self._is_cancelled = threading.Event()
         self._stage = _Stage.WRITING
         self._is_broken = False
         """A step has failed, or is running."""
-        self._checks = RecordChecks()
-        self._chunks = ChunkDecoder()
+        self._builder: Builder | None = None
         self._database: Database | None = None
         self.slot = slots.make_slot(path)
-        try:
-            self._level_db: Any = leveldb.open_level_db(
-                self.slot, create=True, memtable_bytes_max=MEMTABLE_BYTES_MAX
-            )
-        except BaseException:
-            slots.remove_slot(self.slot)
-            raise
 
     def write(self, data: bytes) -> None:
-        """Write the next chunk. Raises ValueError, StateFailed."""
+        """Write the next chunk. Raises ValueError, StateError, OSError."""
         with self._step(_Stage.WRITING):
             if problem := self._space_problem():
                 raise StateFailed(self.slot, problem)
-            checks = self._checks
-            position, records = self._chunks.unpack(data)
-            if position != (position_of(checks.last) if checks.count else b""):
-                raise ValueError("a chunk that does not follow the one before")
-            state_format = self._chunks.state_format
-            shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
-            checks.check(records)
-            checks.check_shared(shared)
-            leveldb.bulk_load(self._level_db, shared + records, state_format)
+            if self._builder is None:
+                if data.startswith(checkpoint.MARKER):
+                    self._builder = CheckpointBuilder(self.slot, self._spare_bytes)
+                else:
+                    self._builder = RecordBuilder(self.slot)
+            self._builder.write(data)
 
     def finish(self) -> None:
         """Check the received state and make it durable. Raises ValueError, StateError, OSError."""
         with self._step(_Stage.WRITING):
-            self._checks.end()
-            leveldb.sync_level_db(self._level_db)
-            self._level_db.close()
-            self._database = database = Database(leveldb.open_level_db(self.slot), self.slot)
-            self._level_db = database.level_db
+            if self._builder is None:
+                raise ValueError("it is empty")
+            try:
+                self._database = database = self._builder.finish(self._is_cancelled.is_set)
+            except StateWorkStopped:
+                raise StateFailed(self.slot, "the transfer was cancelled") from None
             if database.facts.base != self._base:
                 raise ValueError("it is not based on the backup that this member was restored from")
-            if database.facts.format != max(self._chunks.state_format, FORMAT):
-                raise ValueError("its chunks and its state have different formats")
             self._compare(database)
-            self._count(database.level_db)
-            if self._checks.agree_on_keys:
-                repair.record_repaired(self.slot)
-            else:
-                database.repair_state(self._is_cancelled.is_set)
             slots.sync_slot(self.slot)
             self._stage = _Stage.FINISHED
 
@@ -166,19 +149,6 @@ class StateSink:
                 error = HistoriesDiverged(self._path, revision)
                 self._diverged(error)
                 raise error
-
-    def _count(self, level_db: Any) -> None:
-        found = 0
-        # plyvel may mistake corruption in the last block for the end. The count detects that too.
-        with level_db.iterator(include_value=False, verify_checksums=True, fill_cache=False) as records:
-            for _ in records:
-                found += 1
-                if found % _COUNTED_AT_ONCE == 0 and self._is_cancelled.is_set():
-                    raise StateFailed(self.slot, "the transfer was cancelled")
-        if found != self._checks.count:
-            raise StateFailed(
-                self.slot, f"{self._checks.count} records were written, but {found} were read back"
-            )
 
     def commit(self) -> None:
         """Activate the received state, so that a restart finds it. Raises OSError."""
@@ -225,7 +195,8 @@ class StateSink:
                 return
             self._stage = _Stage.ENDED
             try:
-                self._level_db.close()
+                if self._builder is not None:
+                    self._builder.close()
                 slots.remove_slot(self.slot)
             except Exception as error:
                 logger.warning("%s could not be removed; the next transfer retries: %s", self.slot, error)

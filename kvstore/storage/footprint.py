@@ -1,8 +1,8 @@
 """Computes the size of a state before it is written: for a restore, and for an upgrade of the format.
 
 Format 2 compresses large values, and format 5 does not. An upgrade rewrites nothing, but a member that later
-gets a snapshot, or is restored, writes all large values to value files. Their size is known exactly. That of
-the tables depends on how well the other records compress.
+gets a snapshot as records, or is restored, writes all large values to value files. Their size is known
+exactly. That of the tables depends on how well the other records compress.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
@@ -67,6 +68,7 @@ LEVEL0_TABLES_MAX = 11
 """With one more level-0 table, LevelDB would stall all writes until it has compacted. From eight on it delays
 each write by a millisecond."""
 _LEVEL0_TABLES_PROPERTY = b"leveldb.num-files-at-level0"
+_LISTED_TABLE = re.compile(rb"^ ([0-9]+):([0-9]+)\[", re.MULTILINE)
 _LEVEL0_POLL_S = 0.005
 _LEVEL0_WAIT_S_MAX = 30.0
 """After this long something is wrong with the disk, and the next write will report it."""
@@ -89,14 +91,21 @@ queue, and block all writes behind it."""
 
 
 def open_level_db(
-    slot: str, *, create: bool = False, memtable_bytes_max: int = 0, open_files_max: int = OPEN_FILES_MAX
+    slot: str,
+    *,
+    create: bool = False,
+    trusts_wal: bool = False,
+    memtable_bytes_max: int = 0,
+    open_files_max: int = OPEN_FILES_MAX,
 ) -> Engine:
-    """Open the LevelDB in `slot`, or create it if `create`. `memtable_bytes_max`: 0 selects the default.
+    """Open the LevelDB in `slot`, or create it if `create`. `trusts_wal`: replay the WAL, which is a running
+    member's. `memtable_bytes_max`: 0 selects the default.
 
     Raises StateCorrupt, StateFailed.
     """
     try:
-        _delete_logs(slot)
+        if not trusts_wal:
+            _delete_logs(slot)
         files = ValueFiles(slot)
         memtable_bytes_max = memtable_bytes_max or MEMTABLE_BYTES_MAX
         level_db = plyvel.DB(
@@ -189,11 +198,21 @@ def level0_tables(level_db: Engine) -> int:
     return int(level_db.get_property(_LEVEL0_TABLES_PROPERTY) or 0)
 
 
+def table_sizes(level_db: Engine) -> dict[int, int]:
+    """Return the sizes of the tables that LevelDB uses now, by their numbers."""
+    listed = _LISTED_TABLE.findall(level_db.get_property(b"leveldb.sstables"))
+    return {int(number): int(size_bytes) for number, size_bytes in listed}
+
+
+def table_name(number: int) -> str:
+    return f"{number:06}{TABLE_SUFFIX}"
+
+
 def _delete_logs(slot: str) -> None:
     # This needs no lock. If another process still has the database open, its WAL is never read either, and
     # LevelDB's own lock then keeps this process out.
     for name in os.listdir(slot):
-        if name.endswith(".log"):
+        if name.endswith(slots.WAL_SUFFIX):
             os.unlink(os.path.join(slot, name))
 
 

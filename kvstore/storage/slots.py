@@ -22,7 +22,7 @@ What a crash leaves, and what the next start finds (each line: the last step tha
     first start   slot created                      nothing is active: a new empty state
                   `active` renamed, not synced      this slot or a new one, both empty
                   `active` synced                   the empty state
-    a snapshot    records are being received        the old state; the new slot is removed
+    a snapshot    chunks are being received         the old state; the new slot is removed
                   synced, DISPOSABLE unlinked       the old state; the new slot is retained
                   `active` renamed, not synced      the old or the new state, either one complete
                   directory synced                  the new state; the old slot is retained
@@ -63,7 +63,8 @@ LEVEL_DB_CURRENT: Final = "CURRENT"
 """LevelDB's own file that names the valid manifest. Without it LevelDB makes an empty database."""
 TABLE_SUFFIXES: Final = (".ldb", ".sst")
 IMMUTABLE_SUFFIXES: Final = (*TABLE_SUFFIXES, value_files.SUFFIX)
-_LOG: Final = ".log"
+WAL_SUFFIX: Final = ".log"
+MANIFEST_PREFIX: Final = "MANIFEST-"
 
 
 def active_slot(path: str) -> str | None:
@@ -182,7 +183,7 @@ def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link
     copy = make_slot(target)
     for name in os.listdir(slot):
         source, place = os.path.join(slot, name), os.path.join(copy, name)
-        if name.endswith(_LOG):
+        if name.endswith(WAL_SUFFIX):
             continue  # never read: see kvstore.storage.leveldb
         if name.endswith(IMMUTABLE_SUFFIXES):
             try:

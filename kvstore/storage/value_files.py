@@ -54,6 +54,10 @@ _UNREADABLE: Final = (errno.EIO, errno.EBADMSG)
 """How a bad sector shows, or a wrong checksum in a file system that has its own."""
 
 
+def name_of(number: int) -> str:
+    return f"{number:06}{SUFFIX}"
+
+
 class Pin:
     """Keeps some files on the disk for as long as it is referenced."""
 
@@ -89,7 +93,7 @@ class ValueFiles:
         self._sync_lock = Lock()
 
     def _path(self, number: int) -> str:
-        return os.path.join(self._slot, f"{number:06}{SUFFIX}")
+        return os.path.join(self._slot, name_of(number))
 
     @property
     def size_bytes(self) -> int:

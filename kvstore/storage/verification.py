@@ -8,28 +8,26 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
-from struct import Struct
 from typing import Final
 
-from kvstore.storage import plyvel, slots
+from kvstore.mvcc.keys import EVENT
+from kvstore.mvcc.stubs import STUB_MIN, pointer_of
+from kvstore.storage import leveldb, plyvel, slots
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateCorrupt, StateWorkStopped
+from kvstore.storage.manifest import BLOCK_BYTES, FINAL_TYPES, FRAGMENT_HEADER
 from kvstore.storage.repair import REPAIRED_NAME
 
 _REWRITTEN: Final = ("LOCK", REPAIRED_NAME)
 _MANIFEST_LINE: Final = re.compile(rb"(MANIFEST-[0-9]{1,20})\n")
 
-_BLOCK_BYTES: Final = 32 * 1024
-_RECORD_HEADER: Final = Struct("<4xHB")
-"""A manifest consists of blocks of records. Each record has a checksum, the length of its payload, a type,
-and the payload. The checksum does not cover the length."""
-_FINAL_TYPES: Final = (1, 4)
-"""A whole record, and the last fragment of one that spans blocks. LevelDB silently drops other fragments at
-the end of the file, and the rest of a block after a header of zeros."""
-_LISTED_TABLE: Final = re.compile(rb"^ ([0-9]+):([0-9]+)\[", re.MULTILINE)
+_RECORDS_AT_ONCE: Final = 256
+_VALUE_BYTES_AT_ONCE: Final = 1024 * 1024
 
 
 def check_access(slot: str) -> None:
@@ -49,36 +47,70 @@ def check_manifest(slot: str) -> tuple[Path, bool]:
     manifest = Path(slot, match[1].decode())
     try:
         with open(manifest, "rb") as file:
-            file.seek(max(manifest.stat().st_size - 1, 0) // _BLOCK_BYTES * _BLOCK_BYTES)
+            file.seek(max(manifest.stat().st_size - 1, 0) // BLOCK_BYTES * BLOCK_BYTES)
             last_block = file.read()
     except FileNotFoundError:
         raise StateCorrupt(slot, f"{current} names {manifest}, which is missing") from None
     offset = 0
-    while offset + _RECORD_HEADER.size <= len(last_block):
-        payload_bytes, record_type = _RECORD_HEADER.unpack_from(last_block, offset)
-        if record_type not in _FINAL_TYPES:
+    while offset + FRAGMENT_HEADER.size <= len(last_block):
+        payload_bytes, record_type = FRAGMENT_HEADER.unpack_from(last_block, offset)
+        if record_type not in FINAL_TYPES:
             break
-        offset += _RECORD_HEADER.size + payload_bytes
+        offset += FRAGMENT_HEADER.size + payload_bytes
     return manifest, offset != len(last_block)
 
 
 def check_table_sizes(engine: Engine) -> None:
     """Raise StateCorrupt if a table is truncated, which LevelDB would report as an I/O error."""
-    for number, size_bytes in _LISTED_TABLE.findall(engine.get_property(b"leveldb.sstables")):
-        table = Path(engine.name, f"{int(number):06}{slots.TABLE_SUFFIXES[0]}")
+    for number, size_bytes in leveldb.table_sizes(engine).items():
+        table = Path(engine.name, leveldb.table_name(number))
         with suppress(FileNotFoundError):  # it has just been merged
-            if table.stat().st_size < int(size_bytes):
+            if table.stat().st_size < size_bytes:
                 raise StateCorrupt(engine.name, f"{table} is truncated")
 
 
 def check_tables(engine: Engine, should_stop: Callable[[], bool]) -> None:
     """Read all records with their checksums. Raises plyvel.Error, StateWorkStopped."""
-    with engine.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
-        cursor.seek_to_first()
-        while cursor.valid():
+    deque(_stubs_of_events(engine, should_stop), maxlen=0)
+
+
+def check_tables_and_values(engine: Engine, should_stop: Callable[[], bool]) -> None:
+    """Like `check_tables`, and verify the values in files too. A `c` record shares that of its event."""
+    stubs, size_bytes = [], 0
+    for record, stub in _stubs_of_events(engine, should_stop):
+        stubs.append((record, stub))
+        size_bytes += pointer_of(stub)[2]
+        if size_bytes >= _VALUE_BYTES_AT_ONCE:
+            _check_values(engine, stubs)
+            stubs, size_bytes = [], 0
+    _check_values(engine, stubs)
+
+
+def _stubs_of_events(engine: Engine, should_stop: Callable[[], bool]) -> Iterator[tuple[bytes, bytes]]:
+    """Read all records with their checksums, and yield the events whose values are in files."""
+    options = {"verify_checksums": True, "fill_cache": False}
+    last = b""
+    with engine.raw.iterator(stop=EVENT, include_value=False, **options) as records:
+        while some := deque(islice(records, _RECORDS_AT_ONCE), maxlen=1):
+            last = some[-1]
             if should_stop():
                 raise StateWorkStopped(engine.name)
+    with engine.raw.iterator(start=EVENT, **options) as records:
+        while events := list(islice(records, _RECORDS_AT_ONCE)):
+            last = events[-1][0]
+            if should_stop():
+                raise StateWorkStopped(engine.name)
+            yield from [event for event in events if event[1] >= STUB_MIN]
+    # plyvel's iterator takes a corrupt block after the last record for the end. A raw one reports it.
+    with engine.raw.raw_iterator(**options) as cursor:
+        cursor.seek(last)
+        while cursor.valid():
             cursor.next()
+
+
+def _check_values(engine: Engine, stubs: list[tuple[bytes, bytes]]) -> None:
+    for error in engine.files.find_damaged(stubs):
+        raise error
 
 
 def corrupt_tables(slot: str) -> list[str]:

@@ -32,7 +32,7 @@ from quorumlog_cli.testing import LocalCluster
 CHECK_TIMEOUT_S = 10.0
 VIOLATIONS_SHOWN = 3
 FULL_LOG = (f"--log-bytes-max={512 << 20}", f"--log-segment-bytes={64 << 20}")
-"""The server's defaults: the demos show how a node catches up from the log."""
+"""The most that a server keeps by default: the demos show how a node catches up from the log."""
 
 
 @dataclass(frozen=True, slots=True)

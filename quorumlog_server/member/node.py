@@ -66,7 +66,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
         return has_space
 
     store.on_failure = state_failed
-    store.has_space = has_space_for_snapshot
+    store.has_space, store.spare_bytes = has_space_for_snapshot, reserve.spare_bytes
     store.is_lost |= run.aside.is_state_discarded and not store.applied_index
     node = await Node.start(
         _node_config(config, directory),
@@ -174,6 +174,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
         command_bytes_max=config.max_request_bytes + COMMAND_SLACK_BYTES,
         log_stall_exit_s=config.log_stall_exit_s,
         log_bytes_max=config.log_bytes_max,
+        log_bytes_min=config.log_bytes_min,
         log_segment_bytes=config.log_segment_bytes,
         snapshot_bytes_per_s_max=config.snapshot_bytes_per_s_max,
         stop_drain_s=STOP_DRAIN_S,

@@ -40,6 +40,9 @@ REQUEST_BYTES_MAX: Final = 60 * 1024 * 1024
 """An entry of the log can have 64 MiB."""
 LOG_BYTES_MIN: Final = 64 * 1024
 """The least that any size of log or state can be. With less, every second write would cause a sync."""
+LOG_BYTES_USUAL: Final = 128 * 1024 * 1024
+LOG_BYTES_NEEDED: Final = 512 * 1024 * 1024
+"""Without --log-bytes-max: how much of the log is always kept, and how much if a member may need it."""
 AUTH_TOKEN_TTL_S_MAX: Final = 365 * 86_400
 LOG_STALL_EXIT_S_MAX: Final = 3600
 SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024
@@ -303,8 +306,10 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
     "disk and network": (
         Option(
             "log-bytes-max",
-            "536870912",
-            "how much of the Raft log is kept for members that lag. A member further behind gets a snapshot",
+            "",
+            "how much of the Raft log is kept for members that lag. A member further behind gets a snapshot "
+            f"(default: {LOG_BYTES_USUAL}, and up to {LOG_BYTES_NEEDED} while a member is away or lags, or "
+            "there is only one voter)",
             "BYTES",
         ),
         Option("log-segment-bytes", "67108864", "size of each file of the Raft log", "BYTES"),
@@ -337,7 +342,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         ),
         Option(
             "snapshot-bytes-per-second",
-            "67108864",
+            "268435456",
             "rate limit for a snapshot that is sent to another member",
             "BYTES",
         ),
@@ -515,6 +520,7 @@ class ServeConfig:
     corrupt_check_s: int
     """Time between two comparisons of the members' states; 0 for no comparisons."""
     log_bytes_max: int
+    log_bytes_min: int
     log_segment_bytes: int
     log_stall_exit_s: int
     state_flush_bytes: int
@@ -664,7 +670,7 @@ class Check:
             auth_allow_anonymous=self._anonymous_requests(),
             watch_progress_s=self._progress_interval(),
             corrupt_check_s=self._duration("corrupt-check-time", or_none=True),
-            log_bytes_max=self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX),
+            **self._log_limits(),
             log_segment_bytes=self._number("log-segment-bytes", LOG_BYTES_MIN, SEGMENT_BYTES_MAX),
             log_stall_exit_s=self._time("log-stall-exit", 1, LOG_STALL_EXIT_S_MAX, unit_s=1.0),
             state_flush_bytes=self._number("state-flush-bytes", LOG_BYTES_MIN, FLUSH_BYTES_MAX),
@@ -846,6 +852,12 @@ class Check:
             self._number("max-unreplicated-bytes", 1, BYTES_MAX),
             self._time("max-unreplicated-ms", 1, UNREPLICATED_MS_MAX, unit_s=0.001),
         )
+
+    def _log_limits(self) -> dict[str, int]:
+        if not self._values["log-bytes-max"]:
+            return {"log_bytes_min": LOG_BYTES_USUAL, "log_bytes_max": LOG_BYTES_NEEDED}
+        given = self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX)
+        return {"log_bytes_min": given, "log_bytes_max": given}
 
     def _disk_reserve(self) -> int:
         """The default has room for the next file of the log, created beside the current one, and for a

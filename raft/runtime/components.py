@@ -68,7 +68,7 @@ class Components:
         self.group = self._make_group()
         self.snapshots = self._make_snapshots() if can_snapshot(parts.machine) else None
         self.compaction: LogCompaction = LogCompaction(
-            config.log_bytes_max, parts, self.writer, self.applier, self.snapshots, self.fail
+            config, parts, self.writer, self.applier, self.snapshots, self.fail
         )
         self.committed = CommittedCommands(parts.core.view, self._state_index)
         self.state_check = self._make_state_check()

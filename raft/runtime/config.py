@@ -30,6 +30,22 @@ LOG_STALL_TICKS_MIN = 4
 """Twice the number of ticks that the core gets after a process pause, so that a write which completed during
 the pause is noticed before it counts as a stall."""
 
+_AT_LEAST_ONE = (
+    "proposals_waiting_max",
+    "proposals_waiting_bytes_max",
+    "proposal_batch_max",
+    "proposal_batch_bytes_max",
+    "proposal_window_bytes_min",
+    "reads_waiting_max",
+    "unreplicated_entries_max",
+    "unreplicated_bytes_max",
+    "unreplicated_ms_max",
+    "learners_max",
+    "command_bytes_max",
+    "log_bytes_max",
+    "snapshot_bytes_per_s_max",
+)
+
 _batches = load("raft._log_batch", version=1) or record
 
 
@@ -101,6 +117,8 @@ class NodeConfig:
         log_bytes_max: How much of the log is kept for members that lag. A member that is further behind gets
             a snapshot. Only whole segments are dropped, so there may be one more. For a member that gets a
             snapshot, up to twice as much is kept, plus the size of the snapshot.
+        log_bytes_min: If it is not 0, only this much of the log is kept while all members are connected and
+            none needs more. A sole voter keeps `log_bytes_max` all the same.
         log_segment_bytes: The size of each log file, which is preallocated.
         high_water_interval_s: How often the log's length is recorded in a separate file, so that the loss of
             its tail is detected.
@@ -150,6 +168,7 @@ class NodeConfig:
     high_water_interval_s: float = 0.1
     log_stall_exit_s: float = 20.0
     log_bytes_max: int = 512 * MIB
+    log_bytes_min: int = 0
     log_segment_bytes: int = 64 * MIB
     snapshot_bytes_per_s_max: int = 64 * MIB
     snapshot_stall_s: float = 10.0
@@ -201,23 +220,11 @@ class NodeConfig:
         ):
             if getattr(self, name) <= 0:
                 faults.append(f"{name} must be positive")
-        for name in (
-            "proposals_waiting_max",
-            "proposals_waiting_bytes_max",
-            "proposal_batch_max",
-            "proposal_batch_bytes_max",
-            "proposal_window_bytes_min",
-            "reads_waiting_max",
-            "unreplicated_entries_max",
-            "unreplicated_bytes_max",
-            "unreplicated_ms_max",
-            "learners_max",
-            "command_bytes_max",
-            "log_bytes_max",
-            "snapshot_bytes_per_s_max",
-        ):
+        for name in _AT_LEAST_ONE:
             if getattr(self, name) < 1:
                 faults.append(f"{name} must be at least 1")
+        if not 0 <= self.log_bytes_min <= self.log_bytes_max:
+            faults.append("log_bytes_min must be between 0 and log_bytes_max")
         if self.command_bytes_max + ORIGIN_BYTES > ENTRY_DATA_BYTES_MAX:
             faults.append(f"command_bytes_max must be at most {ENTRY_DATA_BYTES_MAX - ORIGIN_BYTES}")
         try:

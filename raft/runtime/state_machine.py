@@ -201,6 +201,10 @@ class SnapshotMachine(StateMachine, Protocol):
     Optional method `answer_query(query: bytes) -> bytes`: replies to `Node.query_member` of another member.
     Called on the event loop's thread. It must be quick, must not change the state, and returns 1 to
     SNAPSHOT_CHUNK_BYTES_MAX bytes.
+
+    Optional method `open_checkpoint() -> SnapshotSource`: like `open_snapshot`, in a form that is cheaper but
+    that a receiver may refuse, such as the state's files. It is tried first. If it raises or is refused,
+    that member gets `open_snapshot` instead. A new member also gets it in place of a long log.
     """
 
     def open_snapshot(self) -> SnapshotSource:
@@ -239,6 +243,10 @@ def use_directory(machine: StateMachine, path: str) -> None:
 def can_snapshot(machine: StateMachine) -> bool:
     """Whether `machine` is a SnapshotMachine."""
     return all(hasattr(machine, name) for name in ("open_snapshot", "begin_restore", "restore"))
+
+
+def has_checkpoints(machine: StateMachine) -> bool:
+    return hasattr(machine, "open_checkpoint")
 
 
 def finish_write(machine: StateMachine) -> None:

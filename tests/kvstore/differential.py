@@ -299,7 +299,7 @@ class Member:
         one."""
         random = self._random
         sender = random.choice(self._world.members).store
-        source = sender.open_snapshot()
+        source = random.choice((sender.open_snapshot, sender.open_checkpoint))()
         index = source.index
         if index <= self.store.applied_index:
             source.close()

@@ -24,8 +24,7 @@ from collections.abc import Callable, Sequence
 
 from kvstore.mvcc import predecessors
 from kvstore.slices import run_sliced
-from kvstore.snapshots import sink as state_sink
-from kvstore.snapshots import source
+from kvstore.snapshots import checkpoint, record_builder, source
 from kvstore.storage import collector, deletion_backlog, engine, leveldb, sweeper, value_files
 from kvstore.store import Store, open_or_rebuild
 from raft import SnapshotSink
@@ -60,11 +59,11 @@ def slow_sync(files: value_files.ValueFiles, sync: Callable[..., None] = value_f
 def shrink(run: Run) -> None:
     """Reduce all size limits, so that everything that depends on them happens often."""
     if run.has_small_memtable:
-        leveldb.MEMTABLE_BYTES_MAX = state_sink.MEMTABLE_BYTES_MAX = MEMTABLE_BYTES
+        leveldb.MEMTABLE_BYTES_MAX = record_builder.MEMTABLE_BYTES_MAX = MEMTABLE_BYTES
     else:
         value_files.ValueFiles.sync = slow_sync
     deletion_backlog.BACKLOG_RECORDS_MAX = deletion_backlog.HISTORY_BACKLOG_RECORDS_MAX = 300
-    setattr(source, "SNAPSHOT_CHUNK_BYTES", 16 * 1024)  # noqa: B010 (it is another module's constant)
+    source.SNAPSHOT_CHUNK_BYTES = checkpoint.SNAPSHOT_CHUNK_BYTES = 16 * 1024
     sweeper.RECLAIM_BYTES_MIN = 32 * 1024
     predecessors.SCAN_SHARE_MIN = 0
     value_files.FILE_BYTES = 24 * 1024
@@ -139,7 +138,9 @@ class Child:
         """Replace this state with another member's, like raft's runtime. A thread builds it while
         commands are applied. During the switch, nothing is applied or flushed."""
         other = open_or_rebuild(self._run.other)
-        source = other.open_snapshot()
+        index = self._run.receive_at
+        other.apply(self._workload.commands[other.applied_index : index], index)  # so its WAL is not empty
+        source = other.open_checkpoint() if self._run.receives_files else other.open_snapshot()
         chunks = [chunk.data for chunk in source.chunks(None) if chunk.data]
         building = asyncio.get_running_loop().run_in_executor(None, self._build, chunks)
         await self._apply(self._run.receive_from + APPLIED_MEANWHILE)

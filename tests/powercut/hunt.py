@@ -77,7 +77,7 @@ class Recording:
         child = [sys.executable, "-m", "tests.powercut.child", str(recording.data / STATE), str(seed)]
         for number, run in enumerate(runs):
             if run.receive_at:
-                apply_until(run.other, workload, run.receive_at)
+                apply_until(run.other, workload, run.receive_from)
             command = [*child, json.dumps(run._asdict()), *([plant] if plant else [])]
             run_traced(command, directory / f"trace-{number}", cwd=ROOT, timeout_s=RUN_TIMEOUT_S)
         return recording

@@ -23,6 +23,8 @@ class Run(NamedTuple):
     """The index of that state, or 0 if there is none."""
     other: str = ""
     """The directory of that state."""
+    receives_files: bool = False
+    """Whether it arrives as a checkpoint, rather than as records."""
     has_small_memtable: bool = True
     """Whether LevelDB often flushes on its own. Value files are then synced before most writes."""
     requests_flushes: bool = True
@@ -53,12 +55,20 @@ def truncations(workload: Workload, other: str) -> Sequence[Run]:
 
 
 def switches(workload: Workload, other: str) -> Sequence[Run]:
-    """Another member's state replaces this one twice. Then the state is corrupt and starts from nothing."""
+    """Another member's state replaces this one twice: as records, and as files. Then the state is corrupt and
+    starts from nothing."""
     third = workload.end // 3
     first, second = (_group_end(workload, third * times) for times in (1, 2))
     return [
         Run(first + 10, "die", receive_from=third // 2, receive_at=first, other=other),
-        Run(second + 20, "corrupt", receive_from=second - third // 2, receive_at=second, other=other),
+        Run(
+            second + 20,
+            "corrupt",
+            receive_from=second - third // 2,
+            receive_at=second,
+            other=other,
+            receives_files=True,
+        ),
         Run(third, "close"),
     ]
 

@@ -51,6 +51,12 @@ def test_the_defaults_are_etcds() -> None:
     assert config.strict_reconfig_check and config.learners_max == 1
 
 
+def test_a_given_size_of_the_log_is_always_kept() -> None:
+    assert (settings().log_bytes_min, settings().log_bytes_max) == (128 << 20, 512 << 20)
+    given = settings(f"--log-bytes-max={512 << 20}")
+    assert given.log_bytes_min == given.log_bytes_max == 512 << 20
+
+
 def test_the_limit_of_a_disk_that_hangs_is_in_seconds() -> None:
     assert settings().log_stall_exit_s == 20
     assert settings("--log-stall-exit", "3").log_stall_exit_s == 3

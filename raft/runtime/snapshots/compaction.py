@@ -2,34 +2,47 @@
 
 The log may lose only what the state machine has flushed, and keeps what follows a snapshot that is being
 sent. If the state machine cannot make snapshots, the whole log stays: a member that is far behind needs it.
+
+Otherwise the log has two limits. Beyond `log_bytes_min` it keeps only entries that a member may still need,
+and beyond `log_bytes_max` not even those. The leader knows what each member needs. A follower may become the
+leader, so it keeps everything while any member is disconnected. So does a sole voter: if its state is
+damaged, only its log can rebuild that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from raft.core.errors import RaftError
+from raft.core.ready import LongLog
 from raft.core.types import LogIndex
 from raft.runtime.applier import Applier
+from raft.runtime.config import NodeConfig
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.parts import Parts
 from raft.runtime.snapshots.sender import Pin
 from raft.runtime.snapshots.snapshots import Snapshots
+from raft.runtime.state_machine import has_checkpoints
+
+REPLAY_BYTES_MAX: Final = 16 * 1024 * 1024
+"""An empty member gets a checkpoint in place of a longer log."""
 
 
 class LogCompaction:
     def __init__(
         self,
-        bytes_max: int,
+        config: NodeConfig,
         parts: Parts,
         writer: LogWriter,
         applier: Applier,
         snapshots: Snapshots | None,
         failed: Callable[[BaseException], None],
     ) -> None:
-        """`bytes_max` is how much of the log to keep. `failed` gets a fatal error."""
-        self._configured_bytes_max = self._bytes_max = bytes_max
+        """`failed` gets a fatal error."""
+        self._configured_bytes_max = self._bytes_max = config.log_bytes_max
+        self._bytes_min = config.log_bytes_min or config.log_bytes_max
         self._parts = parts
         self._writer = writer
         self._applier = applier
@@ -39,6 +52,7 @@ class LogCompaction:
 
     def start(self) -> None:
         """Flush the state that the start has found, if that lets a log which is too long be compacted."""
+        self._report_length()
         applied_index = self._parts.core.view.applied_index
         if self._snapshots is not None and self._parts.log.compactable_index(applied_index, self._bytes_max):
             self._flush()
@@ -48,6 +62,7 @@ class LogCompaction:
 
     def compact(self) -> None:
         """Begin a compaction if the log is longer than its limit."""
+        self._report_length()
         self._compact_to_size(self._bytes_max)
 
     def on_compacted(self) -> None:
@@ -87,7 +102,26 @@ class LogCompaction:
         is_short_of_space = self._bytes_max < self._configured_bytes_max
         pinned_bytes_max = 2 * self._bytes_max + (0 if is_short_of_space else pin.sent_bytes)
         save_terms = partial(past_terms.record, past_terms.through(flushed_index, self._parts.log))
-        self._writer.maybe_compact(flushed_index, bytes_max, pin.after_index, pinned_bytes_max, save_terms)
+        limits = [
+            (min(flushed_index, pin.after_index, self._unneeded_index()), self._bytes_min),
+            (min(flushed_index, pin.after_index), bytes_max),
+            (flushed_index, pinned_bytes_max),
+        ]
+        self._writer.maybe_compact(limits, save_terms)
+
+    def _unneeded_index(self) -> LogIndex:
+        """Return up to which entry no member needs the log, as far as is known here."""
+        core = self._parts.core.view
+        membership = core.membership.effective
+        absent = set(membership.members) - self._parts.transport.connected() - {core.node_id}
+        if absent or len(membership.voters) == 1:
+            return 0
+        return min((peer.match_index for peer in core.status().peers), default=core.commit_index)
+
+    def _report_length(self) -> None:
+        size_bytes = sum(segment.bytes for segment in self._parts.log.segments())
+        if size_bytes > REPLAY_BYTES_MAX and has_checkpoints(self._parts.machine):
+            self._parts.core.report(LongLog())
 
     def _flush(self) -> None:
         try:

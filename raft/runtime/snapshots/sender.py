@@ -11,6 +11,9 @@ taken when the transfer begins. The log after it is kept (`pin`) until the membe
 caught up with what was written meanwhile, or has stopped making progress. The driver limits the size of that
 log. A member that needs another snapshot all the same is *outpaced*: more is written than its link carries.
 
+If the state machine has checkpoints, a member is sent one first. If that is refused or cannot be read, the
+member gets ordinary snapshots until one has arrived.
+
 A transfer works in short bursts on the event loop (pacer.py). The state machine holds the state; only
 one piece is in memory at a time.
 
@@ -24,7 +27,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from raft.core.errors import Compacted, Unavailable
@@ -33,7 +36,7 @@ from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMet
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import RandomBits
 from raft.runtime.snapshots.pacer import Pacer
-from raft.runtime.state_machine import SnapshotMachine, SnapshotSource
+from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, has_checkpoints
 from raft.runtime.stats import NodeStats
 from raft.transport.codec import CodecError
 from raft.transport.interface import Pipe, PipeBroken, Transport
@@ -58,6 +61,7 @@ HEARTBEATS_PER_STALL = 4
 """While a source has nothing to send, empty pieces serve as heartbeats: this many per `snapshot_stall_s`."""
 
 _FINAL = frozenset({Outcome.INSTALLED, Outcome.NOT_NEEDED})
+_REFUSED = frozenset({Outcome.DAMAGED, Outcome.FAILED})
 
 
 class Pin(NamedTuple):
@@ -137,6 +141,7 @@ class SnapshotSender:
         self._failures: dict[NodeId, int] = {}
         """Consecutive failures."""
         self._last_failure: dict[NodeId, str] = {}
+        self._checkpoint_failed: set[NodeId] = set()
 
     @property
     def pin(self) -> Pin | None:
@@ -176,7 +181,13 @@ class SnapshotSender:
         has_index: LogIndex = 0
         try:
             outcome, text = await self._attempt(node_id, index)
+            if outcome in _REFUSED and self._gets_checkpoint(node_id):
+                logger.info("member %x gets a snapshot instead of a checkpoint: %s", node_id, text)
+                self._checkpoint_failed.add(node_id)
+                self._release(node_id)
+                outcome, text = await self._attempt(node_id, index)
             if outcome in _FINAL:
+                self._checkpoint_failed.discard(node_id)
                 has_index = self._held[node_id].meta.index
                 self._keep_log(node_id, self._held[node_id].pin, has_index)
                 self._failures.pop(node_id, None)
@@ -196,6 +207,9 @@ class SnapshotSender:
         finally:
             del self._tasks[node_id]
         self._ended(node_id, has_index)
+
+    def _gets_checkpoint(self, node_id: NodeId) -> bool:
+        return has_checkpoints(self._machine) and node_id not in self._checkpoint_failed
 
     async def _back_off(self, node_id: NodeId, backoff_s: float, *, until_connected: bool) -> None:
         """Wait before the next attempt. `until_connected`: or until the member is back, if nothing was
@@ -256,7 +270,8 @@ class SnapshotSender:
             term = self._log.term(applied_index)
         except (Compacted, Unavailable):
             return None  # this node is just being given a snapshot itself
-        source = self._machine.open_snapshot()
+        machine: Any = self._machine
+        source = machine.open_checkpoint() if self._gets_checkpoint(node_id) else machine.open_snapshot()
         meta = SnapshotMeta(source.index, term, self._membership_at(source.index))
         header = SnapshotHeader(self._random_bits(64) or 1, meta, self._terms_through(source.index).starts)
         held = _Held(source, header, now_s + self._config.snapshot_keep_s)

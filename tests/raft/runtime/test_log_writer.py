@@ -172,8 +172,8 @@ def test_a_compaction_is_told_in_the_order_of_the_writes_and_gives_its_space_bac
         dropped_at_notes.append(list(log.compactions))
 
     writer.submit(an_append(1))
-    writer.maybe_compact(60, 30, 50, 60, note)
-    writer.maybe_compact(60, 30, 50, 60, note)
+    writer.maybe_compact([(50, 30), (60, 60)], note)
+    writer.maybe_compact([(50, 30), (60, 60)], note)
     worker.run_one()
     writer.submit(an_append(2))
     worker.run_one()
@@ -181,10 +181,10 @@ def test_a_compaction_is_told_in_the_order_of_the_writes_and_gives_its_space_bac
     while worker.jobs:
         worker.run_one()
     assert told == [1, -1, 2] and log.dropped == 0
-    writer.maybe_compact(60, 30, 5, 60, note)
+    writer.maybe_compact([(5, 30), (60, 60)], note)
     worker.run_one()
     assert log.compactions == [50, 40], "what is twice too large is not kept for anybody"
-    writer.maybe_compact(0, 30, 0, 60, note)
+    writer.maybe_compact([(0, 30), (0, 60)], note)
     worker.run_one()
     assert log.compactions == [50, 40] and told.count(-1) == 2, "nothing is dropped, nothing is told"
     assert dropped_at_notes == [[], [50]], "before anything is dropped"

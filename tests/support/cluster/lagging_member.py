@@ -41,8 +41,8 @@ PAUSE_S = 0.02
 during a snapshot transfer is shortened anyway, and the transfer is wasted. These logs are tiny, so faster
 writes would cause this."""
 
-STATE_BYTES_A_BYTE = 1.218
-"""The size of a received state per byte written. Each value is stored once, with three small records."""
+STATE_BYTES_A_BYTE = 1.05
+"""The least size of a received state per byte written. Each value is stored once, with three small records."""
 
 _SEGMENT = re.compile(r"([0-9a-f]{16})\.segment")
 _SLOT = re.compile(r"slot-(\d+)")

@@ -191,3 +191,33 @@ async def test_the_log_after_a_snapshot_may_grow_by_the_size_of_the_snapshot(
         await until(lambda: node.stats.flushes > flushes, "a flush, after which the log is cut")
         await cluster.add(1)
         assert (node.status().first_index > 1) == is_short_of_space
+
+
+@pytest.mark.parametrize("who", ["nobody", "an absent member", "a slow member", "a sole voter"])
+async def test_more_than_the_minimum_is_kept_only_if_somebody_needs_it(tmp_path: Path, who: str) -> None:
+    size = 1 if who == "a sole voter" else 3
+    async with Shelves(tmp_path, size, log_bytes_min=4096, log_bytes_max=64 * 1024) as cluster:
+        await cluster.add(1)
+        await cluster.applied_everywhere()
+        needed_index = cluster.nodes[1].status().last_index + 1
+        if who == "an absent member":
+            await cluster.stop(3)
+        elif who == "a slow member":
+            cluster.network.fault = lambda each: DROP if each.to == 3 and getattr(each, "entries", ()) else 0
+        keepers = {"nobody": [], "an absent member": [1, 2]}.get(who, [1])
+
+        async def grow() -> None:
+            """Add about 4 KB to the log, and flush."""
+            for machine in cluster.machines.values():
+                machine.wants_flush = True
+            await cluster.add(100)
+
+        for _ in range(6):
+            await grow()
+        assert all(cluster.nodes[each].status().first_index <= needed_index for each in keepers)
+        if not keepers:
+            nodes = cluster.nodes.values()
+            await until(lambda: all(each.status().first_index > 100 for each in nodes), "all logs are short")
+        for _ in range(30):
+            await grow()
+        await until(lambda: cluster.nodes[1].status().first_index > 100, "the maximum holds")
