@@ -42,7 +42,7 @@ during a snapshot transfer is shortened anyway, and the transfer is wasted. Thes
 writes would cause this."""
 
 STATE_BYTES_A_BYTE = 1.05
-"""The least size of a received state per byte written. Each value is stored once, with three small records."""
+"""The least size of a received state per byte written: each value once, with three small records."""
 
 _SEGMENT = re.compile(r"([0-9a-f]{16})\.segment")
 _SLOT = re.compile(r"slot-(\d+)")
