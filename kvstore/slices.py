@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from time import perf_counter
 from typing import TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -43,6 +43,25 @@ BACKGROUND_SHARE = 0.05
 """Share of the loop's time for work that nobody waits for."""
 BACKGROUND_QUANTUM_SECONDS_MAX = 0.005
 """A busy loop wakes such work late. Its quanta then grow up to this, so that it keeps its share."""
+
+IDLE_SECONDS = 0.15
+"""After so long without activity, backups and the sweeper stop leaving a share of the loop to clients."""
+
+
+class Idleness:
+    """Tells long work whether any client may be waiting for the event loop."""
+
+    def __init__(self, activity: Callable[[], int]) -> None:
+        """`activity` returns a number that changes while clients are served."""
+        self._activity = activity
+        self._last: int | None = None
+        self._changed_s = 0.0
+
+    def is_idle(self, now_s: float) -> bool:
+        """Return whether the calls of the last `IDLE_SECONDS` have seen no activity."""
+        if (current := self._activity()) != self._last:
+            self._last, self._changed_s = current, now_s
+        return now_s - self._changed_s >= IDLE_SECONDS
 
 
 class _ReadScheduler:

@@ -26,6 +26,7 @@ history (`events_begin`), and kvstore.mvcc.kept_deletes has these.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from kvstore.mvcc import kept_deletes
@@ -63,13 +64,16 @@ class SweptSlice(NamedTuple):
     swept: bytes
     """The sweep cursor: the packed revision up to which the sweep is done."""
     events: int
-    removed: list[tuple[bytes, int]]
-    """The removed records with their approximate sizes: for a replaced version, that of its successor."""
+    removed: list[bytes]
+    """The keys of the removed records."""
+    value_bytes: int = 0
+    """About the size of their values: a replaced version counts as much as its successor. The records that
+    have one are either all events or all latest versions."""
     written_bytes: int = 0
     """The size of the key tombstones written. Log replay does not rewrite them, so they do not count towards
     the flush threshold."""
     garbage_bytes: int = 0
-    """The size of the removed values that are in value files. `removed` counts only their stubs."""
+    """The size of the removed values that are in value files. `value_bytes` counts only their stubs."""
     begins_scan: bool = False
     """Whether the next slices scan the whole index."""
 
@@ -108,58 +112,36 @@ def sweep_slice(
     end = through or swept_whole(compact_revision)
     if (scanned := _scan_first(db, predecessors, swept, end)) is not None:
         return scanned
-    superseded: list[tuple[bytes, int]] = []
-    deletes: list[bytes] = []
-    events = read_bytes = 0
-    bound = EVENT + pack_revision(max(compact_revision, 0), 0)
-    is_whole = EVENT + swept < bound
-    start = EVENT + swept + b"\x00"
-    stop = EVENT + end + b"\x00"
+    start, stop = (EVENT + each + b"\x00" for each in (swept, end))
     with (
-        db.raw.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=False) as found,
-        db.raw.raw_iterator(verify_checksums=True) as index,
+        db.raw.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=False) as events,
+        db.raw.raw_iterator(verify_checksums=True) as seeker,
     ):
-        for record, event in found:
-            events += 1
-            start = record + b"\x00"
-            gone = _superseded_by(index, predecessors, record, event)
-            if record >= bound and event[0] == EVENT_TOMBSTONE:
-                is_whole = False
-                deletes.append(record[len(EVENT) :] + key_of_event(event))
-                # Nested txns can put a key, and delete it again. Such a put is lost.
-                keeps_deletes &= not any(bound <= each < record for each, _ in gone)
-            superseded += gone
-            for _, size_bytes in gone:
-                read_bytes += size_bytes
-            if not gone:
-                read_bytes += len(event)
-            factor = LAST_SLICE_FACTOR if is_whole and record >= bound else 1
-            is_full = events >= factor * SLICE_EVENTS_MAX or len(superseded) >= factor * SLICE_RECORDS_MAX
-            if is_full or read_bytes >= factor * SLICE_BYTES_MAX:
-                end = record[len(EVENT) :]
-                break
+        found = _Superseded(seeker, predecessors, swept, compact_revision)
+        if found.read(events):
+            end = found.through
         else:
             # plyvel is silent about damage in the very last block (`SnapshotView.items`), which would look
             # like the end of the work. This raises it.
-            index.seek(start)
+            seeker.seek(EVENT + found.through + b"\x00")
             if not through:
                 outdated = kept_deletes.outdated(db, compact_revision, SLICE_RECORDS_MAX)
                 if len(outdated) == SLICE_RECORDS_MAX:  # the events wait: see LAST_SLICE_FACTOR
-                    superseded, deletes, end = [], [], swept
-                elif not is_whole:
+                    found, end = _Superseded(seeker, predecessors, swept, compact_revision), swept
+                elif not found.is_whole:
                     end = swept_end(compact_revision)
-                superseded += ((each, len(each)) for each in outdated)
-    garbage_bytes = bytes_in_files(db, superseded)
+                found.records += outdated
+    garbage_bytes = bytes_in_files(db, found.records)
     batch = db.write_batch()
-    for record, _ in superseded:
+    for record in found.records:
         batch.delete(record)
-    if keeps_deletes and end != swept_whole(compact_revision):
-        kept_deletes.keep(db, batch, compact_revision, swept, end, deletes)
+    if keeps_deletes and not found.loses_put and end != swept_whole(compact_revision):
+        kept_deletes.keep(db, batch, compact_revision, swept, end, found.deletes)
     batch.put(META_SWEPT, end)
     batch.write()
     if end >= swept_end(compact_revision):
         predecessors.clear()
-    return SweptSlice(end, events, superseded, garbage_bytes=garbage_bytes)
+    return SweptSlice(end, found.events, found.records, found.value_bytes, garbage_bytes=garbage_bytes)
 
 
 def _scan_first(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
@@ -172,35 +154,80 @@ def _scan_first(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -
     return None
 
 
-def bytes_in_files(db: Any, records: list[tuple[bytes, int]]) -> int:
+def bytes_in_files(db: Any, records: list[bytes]) -> int:
     """Return how much of the value files the events among `records` point to."""
     if not db.has_value_files:
         return 0
-    events = (record for record, _ in records if record.startswith(EVENT))
+    events = (record for record in records if record.startswith(EVENT))
     return sum(file_bytes(event, db.raw.get(event, b"", verify_checksums=True)) for event in events)
 
 
-def _superseded_by(
-    index: Any, predecessors: Predecessors, record: bytes, event: bytes
-) -> list[tuple[bytes, int]]:
-    """Return the records that the event at `record` supersedes. `index`: a raw iterator."""
-    flags, key_bytes = unpack_event_head(event)
-    key_end = EVENT_HEAD_BYTES + key_bytes
-    is_tombstone = flags == EVENT_TOMBSTONE
-    if not is_tombstone:
-        _, _, version, _ = unpack_header(event, key_end)
-        if version == 1:
-            return []  # the first version, or the first since a delete, which has removed all before it
-    prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[len(EVENT) :]
-    predecessor = predecessors.get(revision) or _seek_predecessor(index, prefix, revision)
-    before, replaced = prefix + predecessor, EVENT + predecessor
-    size = len(record) + len(event)
-    if not is_tombstone:
-        return [(before, len(before)), (replaced, size)]
-    index.seek(replaced)  # its size: a tombstone is small, whatever it replaced
-    replaced_size = len(index.key()) + len(index.value()) if index.valid() else 0
-    own = prefix + revision
-    return [(before, len(before)), (replaced, replaced_size), (own, len(own)), (record, size)]
+class _Superseded:
+    """The records that the events of one slice supersede."""
+
+    def __init__(self, seeker: Any, predecessors: Predecessors, swept: bytes, compact_revision: int) -> None:
+        """`seeker`: a raw iterator."""
+        self._seeker = seeker
+        self._predecessors = predecessors
+        self._bound = pack_revision(max(compact_revision, 0), 0)
+        self.through = swept
+        """The packed revision of the last event that was read."""
+        self.events = 0
+        self.records: list[bytes] = []
+        self.value_bytes = 0
+        self.is_whole = swept < self._bound
+        """Whether the compact revision is known to have all its events still."""
+        self.deletes: list[bytes] = []
+        """The deletes of the compact revision, as `kept_deletes.keep` takes them."""
+        self.loses_put = False
+        """Whether a put of the compact revision is removed. Nested txns can put a key, and delete it."""
+
+    def read(self, events: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Add what the next `events` supersede. Return True if the slice is full, or False at their end."""
+        records, known = self.records, self._predecessors.get
+        count = read_bytes = put_bytes = 0
+        record, is_full = EVENT + self.through, False
+        for record, event in events:
+            count += 1
+            read_bytes += len(event)
+            flags, key_bytes = unpack_event_head(event)
+            key_end = EVENT_HEAD_BYTES + key_bytes
+            # A key's first version supersedes nothing. Nor does the first since a delete, which has done so.
+            if flags == EVENT_TOMBSTONE or unpack_header(event, key_end)[2] != 1:
+                prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[1:]
+                predecessor = known(revision) or _seek_predecessor(self._seeker, prefix, revision)
+                records += prefix + predecessor, EVENT + predecessor
+                if flags == EVENT_TOMBSTONE:
+                    read_bytes += self._add_delete(prefix, revision, event, predecessor)
+                else:
+                    put_bytes += len(event)
+            if (
+                count >= SLICE_EVENTS_MAX
+                or len(records) >= SLICE_RECORDS_MAX
+                or read_bytes >= SLICE_BYTES_MAX
+            ):
+                used = max(
+                    count // SLICE_EVENTS_MAX,
+                    len(records) // SLICE_RECORDS_MAX,
+                    read_bytes // SLICE_BYTES_MAX,
+                )
+                if is_full := used >= LAST_SLICE_FACTOR or not self.is_whole or record[1:] < self._bound:
+                    break
+        self.through, self.events = record[len(EVENT) :], count
+        self.value_bytes += put_bytes
+        return is_full
+
+    def _add_delete(self, prefix: bytes, revision: bytes, tombstone: bytes, predecessor: bytes) -> int:
+        """Add the records of a tombstone itself. Return the size of the version that it has deleted."""
+        self.records += prefix + revision, EVENT + revision
+        if revision >= self._bound:
+            self.is_whole = False
+            self.deletes.append(revision + key_of_event(tombstone))
+            self.loses_put |= predecessor >= self._bound
+        self._seeker.seek(EVENT + predecessor)
+        deleted_bytes = len(self._seeker.value()) if self._seeker.valid() else 0
+        self.value_bytes += deleted_bytes + len(tombstone)
+        return deleted_bytes
 
 
 def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:

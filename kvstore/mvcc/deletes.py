@@ -344,7 +344,7 @@ def write_deferred_slice(
     """
     prefix = b""
     count = passed = worked_bytes = 0
-    removed: list[tuple[bytes, int]] = []
+    removed: list[bytes] = []
     deletes: list[bytes] = []
     batch = db.write_batch()
     with (
@@ -361,10 +361,10 @@ def write_deferred_slice(
                     if is_compacted:
                         deletes.append(at + index_key(prefix))
                         event = event_of_index(version.record)
-                        size_bytes = len(event) + len(view.head(event) or b"")
-                        removed += (version.record, len(version.record)), (event, size_bytes)
+                        size_bytes = len(view.head(event) or b"")
+                        removed += version.record, event
                         if view.get(EVENT + at) is not None:  # written ahead by a release up to 0.2.0
-                            removed += (prefix + at, len(prefix)), (EVENT + at, len(prefix))
+                            removed += prefix + at, EVENT + at
                     else:
                         tombstone = tombstone_event(index_key(prefix))
                         size_bytes = len(tombstone) + len(prefix) + TOMBSTONE_BYTES
@@ -386,10 +386,12 @@ def write_deferred_slice(
         kept_deletes.keep(db, batch, deleted.revision, deleted.written_through, rest.written_through, deletes)
     if is_compacted:
         batch.put(META_SWEPT, rest.written_through)
-        for record, _ in removed:
+        for record in removed:
             batch.delete(record)
-    written_bytes = 0 if is_compacted else worked_bytes
-    done = SweptSlice(rest.written_through, 0, removed, written_bytes, bytes_in_files(db, removed))
+    value_bytes, written_bytes = (worked_bytes, 0) if is_compacted else (0, worked_bytes)
+    done = SweptSlice(
+        rest.written_through, 0, removed, value_bytes, written_bytes, bytes_in_files(db, removed)
+    )
     batch.write()
     return rest, done
 
@@ -441,16 +443,16 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
 
 def remove_deleted_slice(
     db: Any, deleted: RangeTombstone, later: Sequence[RangeTombstone]
-) -> tuple[RangeTombstone | None, list[tuple[bytes, int]]]:
+) -> tuple[RangeTombstone | None, list[bytes], int]:
     """Remove the next few records that `deleted` covers, and finally the range tombstone itself.
 
-    `later`: the range tombstones that follow it. Returns what is left of `deleted`, and the removed records
-    with their sizes.
+    `later`: the range tombstones that follow it. Returns what is left of `deleted`, the keys of the removed
+    records, and the size of their values.
     """
     if deleted.lease_id:
         return _remove_leased_slice(db, deleted, later)
-    removed: list[tuple[bytes, int]] = []
-    passed = read_bytes = 0
+    removed: list[bytes] = []
+    passed = read_bytes = value_bytes = 0
     rest: RangeTombstone | None = None
     batch = db.write_batch()
     with db.raw.iterator(
@@ -462,28 +464,29 @@ def remove_deleted_slice(
             _, revision, _, lease_id = unpack_header(stored)
             if revision < deleted.revision:
                 batch.delete(record)
-                removed.append((record, len(record) + len(stored)))
+                removed.append(record)
+                value_bytes += len(stored)
                 if lease_id:
                     name = leased_meta(lease_id, record[len(LATEST) :])
                     batch.delete(name)
-                    removed.append((name, len(name)))
+                    removed.append(name)
             if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
                 start = record + b"\x00"
                 rest = deleted._replace(start=start) if start < deleted.stop else None
                 break
     _write_removal(batch, deleted, rest)
-    return rest, removed
+    return rest, removed, value_bytes
 
 
 def _remove_leased_slice(
     db: Any, deleted: RangeTombstone, later: Sequence[RangeTombstone]
-) -> tuple[RangeTombstone | None, list[tuple[bytes, int]]]:
+) -> tuple[RangeTombstone | None, list[bytes], int]:
     """Like `remove_deleted_slice`, for the keys of a lease. Also removes their entries in the lease's key
     index, unless the revocation of a `later` lease with the same id still needs them."""
-    removed: list[tuple[bytes, int]] = []
+    removed: list[bytes] = []
     rest: RangeTombstone | None = None
     batch = db.write_batch()
-    read_bytes = 0
+    read_bytes = value_bytes = 0
     names = leased_meta(deleted.lease_id)
     start, stop = (names + bound[len(LATEST) :] for bound in (deleted.start, deleted.stop))
     with db.iterator(
@@ -496,17 +499,18 @@ def _remove_leased_slice(
             _, revision, _, lease_id = unpack_header(stored or bytes(HEADER_BYTES))
             if lease_id == deleted.lease_id and revision < deleted.revision:
                 batch.delete(record)
-                removed.append((record, len(record) + len(stored)))
+                removed.append(record)
+                value_bytes += len(stored)
             is_left = lease_id != deleted.lease_id or revision < deleted.revision
             if is_left and not is_lease_index_needed(later, deleted.lease_id, record):
                 batch.delete(name)
-                removed.append((name, len(name)))
+                removed.append(name)
             if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
                 following = record + b"\x00"
                 rest = deleted._replace(start=following) if following < deleted.stop else None
                 break
     _write_removal(batch, deleted, rest)
-    return rest, removed
+    return rest, removed, value_bytes
 
 
 def _write_removal(batch: Any, deleted: RangeTombstone, rest: RangeTombstone | None) -> None:

@@ -18,6 +18,7 @@ from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.pb import backup_pb2, rpc_pb2
 from kvstore.server.calls import Call, Reply, StreamMethod
 from kvstore.server.context import ApiContext
+from kvstore.slices import Idleness
 from kvstore.snapshots.backup import DIGEST_BYTES
 
 BACKUPS_MAX: Final = 4
@@ -32,8 +33,6 @@ DATA_BYTES_MAX: Final = 128 * 1024
 
 BURST_S: Final = 0.005
 """How long backups work before they let the event loop run, all of them together."""
-IDLE_S: Final = 0.15
-"""After so long without an answer to a client or an applied entry, backups stop resting between bursts."""
 
 
 class BackupService:
@@ -94,7 +93,7 @@ class BackupService:
                 backup = context.store.backup(
                     replica.cluster_id, replica.node_id, now_ms, old_format=old_format, has_footer=has_footer
                 )
-                pieces = paced(backup, self._count_running, self._activity)
+                pieces = paced(backup, self._count_running, context.store.activity)
                 async with aclosing(backup), aclosing(pieces):
                     async for piece in pieces:
                         yield piece
@@ -104,10 +103,6 @@ class BackupService:
 
     def _count_running(self) -> int:
         return min(self._admitted, BACKUPS_MAX)
-
-    def _activity(self) -> int:
-        """Return a number that rises while this member answers clients, or any member takes writes."""
-        return self._context.answers + self._context.store.applied_index
 
 
 async def paced(
@@ -119,15 +114,13 @@ async def paced(
     An empty piece is passed on only at the end of a burst. It serves as a heartbeat, since skipping records
     may take longer than a client waits for a response.
     """
-    began_s = active_s = perf_counter()
-    last_activity = activity()
+    began_s = perf_counter()
+    idleness = Idleness(activity)
     async for piece in pieces:
         if piece:
             yield piece
         now_s = perf_counter()
-        if activity() != last_activity:
-            last_activity, active_s = activity(), now_s
-        is_idle = now_s - active_s >= IDLE_S
+        is_idle = idleness.is_idle(now_s)
         if is_idle:
             await asyncio.sleep(0)
         burst_s = BURST_S / running()

@@ -17,9 +17,11 @@ compacted down through every level.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Any
 
-from kvstore.mvcc.keys import LATEST
+from kvstore.mvcc.keys import EVENT, LATEST
+from kvstore.mvcc.stubs import FAMILIES
 
 BACKLOG_RECORDS_MAX = 20_000
 """Consecutive markers among the latest versions. A scan skips this many in 6 ms."""
@@ -41,14 +43,13 @@ class RemovedRange:
         self.low = self.high = record
         self.count = self.size_bytes = self.marker_bytes = 0
 
-    def add(self, record: bytes, size_bytes: int) -> None:
-        if record < self.low:
-            self.low = record
-        elif record > self.high:
-            self.high = record
-        self.count += 1
-        self.size_bytes += size_bytes
-        self.marker_bytes += len(record)
+    def add(self, records: list[bytes], value_bytes: int) -> None:
+        """`records` must be sorted."""
+        marker_bytes = sum(map(len, records))
+        self.low, self.high = min(self.low, records[0]), max(self.high, records[-1])
+        self.count += len(records)
+        self.size_bytes += marker_bytes + value_bytes
+        self.marker_bytes += marker_bytes
 
     @property
     def is_full(self) -> bool:
@@ -63,21 +64,27 @@ class DeletionBacklog:
         self._level_db = level_db
         self._open: dict[bytes, RemovedRange] = {}
         self._full: list[RemovedRange] = []
+        self.last_event = EVENT
+        """The key of the newest event that was deleted."""
 
     @property
     def has_full(self) -> bool:
         """Whether some ranges are due for compaction."""
         return bool(self._full)
 
-    def add(self, record: bytes, size_bytes: int) -> None:
-        """Record that `record` was deleted."""
-        family = record[:1]
-        removed = self._open.get(family)
-        if removed is None:
-            removed = self._open[family] = RemovedRange(record)
-        removed.add(record, size_bytes)
-        if removed.is_full:
-            self._full.append(self._open.pop(family))
+    def add(self, records: list[bytes], value_bytes: int) -> None:
+        """Record that `records` were deleted. `value_bytes`: see `SweptSlice`."""
+        rest = sorted(records)
+        while rest:
+            family = rest[-1][:1]
+            first = bisect_left(rest, family)
+            removed = self._open.setdefault(family, RemovedRange(rest[-1]))
+            removed.add(rest[first:], value_bytes if family in FAMILIES else 0)
+            if family == EVENT:
+                self.last_event = max(self.last_event, removed.high)
+            if removed.is_full:
+                self._full.append(self._open.pop(family))
+            del rest[first:]
 
     def take_full(self) -> list[RemovedRange]:
         """Remove and return the full ranges, prepared for `compact_range`."""

@@ -5,10 +5,7 @@ compacted, and reclaims the space.
         -> slices on the loop -> nothing left -> LevelDB compaction in a thread
 
 Slices run on the event loop, interleaved with other work, since they must not run concurrently with `apply`.
-After each slice the sweeper pauses for as long as the slice took, so it uses at most half of an otherwise
-idle loop. If a slice starts late, the loop or the machine is busy: the pauses then grow until the sweeper
-uses a fifth of the time, which still removes versions faster than writers can supersede them. While
-space is short, writes depend on the sweep, so it only pauses for `PAUSE_S_MIN`.
+kvstore.storage.sweep_pace says how often.
 
 LevelDB frees the space of deleted records only when it happens to compact their tables. After a large removal
 the sweeper requests that (`leveldb.compact_range`), in a thread and piece by piece. During such a manual
@@ -32,6 +29,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from shutil import disk_usage
 from time import perf_counter
 from typing import Any
@@ -47,16 +45,10 @@ from kvstore.storage.deletion_backlog import DeletionBacklog, RemovedRange, touc
 from kvstore.storage.engine import Engine
 from kvstore.storage.leveldb import compact_range
 from kvstore.storage.scrub import Scrub
+from kvstore.storage.sweep_pace import TURN_SLICES_MAX, SweepPace
 from kvstore.storage.usage import Usage
 
 logger = logging.getLogger(__name__)
-
-PAUSE_S_MIN = 0.001
-PAUSE_SLICES_MAX = 4.0
-"""The longest pause, as a multiple of the slice before. A slice removes 128 versions in 1 to 2 ms: at this
-pace, at least 12,000 a second."""
-LATE_S = 0.003
-"""Timers are exact to a millisecond. A slice that begins later than this had to wait for other work."""
 
 RECLAIM_BYTES_MIN = 2 * 1024 * 1024
 RECLAIM_SHARE = 8
@@ -110,11 +102,13 @@ class Sweeper:
         range_tombstones: Callable[[], Sequence[RangeTombstone]],
         is_done: Callable[[], bool],
         sweep_slice: Callable[[], SweptSlice],
+        activity: Callable[[], int],
         sync: Callable[[], None],
         failed: Callable[[Exception], object],
     ) -> None:
         """`state` returns the sweep cursor and the compact revision. `is_done`: whether nothing is left to
-        do. `sync` makes all writes durable, from any thread. `failed` is called with any error."""
+        do. `activity` changes while clients are served. `sync` makes all writes durable, from any thread.
+        `failed` is called with any error."""
         self._db = db
         self._state = state
         self._range_tombstones = range_tombstones
@@ -141,10 +135,7 @@ class Sweeper:
         self._reclaiming_bytes = 0
         """What `_removed_bytes` was when the reclaiming in progress began."""
         self._unsynced_bytes = 0
-        self._pause_slices = 1.0
-        """The length of a pause, as a multiple of the slice before."""
-        self._due_s = 0.0
-        """When the next slice should begin; 0 for at once."""
+        self._pace = SweepPace(activity)
         self._backlog = DeletionBacklog(db)
         self._pieces: deque[tuple[bytes, bytes]] = deque()
         """The key ranges that are still to be compacted."""
@@ -204,7 +195,7 @@ class Sweeper:
         if self._loop is None or self._timer is not None or self._is_suspended or self._stopped.is_set():
             return
         if not self._is_done() or self._backlog.has_full:
-            self._timer = self._loop.call_later(0, self._run_slice)
+            self._timer = self._loop.call_later(0, self._run_turn)
 
     async def wait(self, revision: int) -> bool:
         """Return True once the history compacted at `revision` is durably removed; False if a snapshot has
@@ -338,21 +329,24 @@ class Sweeper:
     def _reclaim_if_requested(self) -> None:
         if self._is_reclaim_requested and self._is_done() and not self._is_reclaiming:
             self._is_reclaim_requested = False
-            self.reclaim_soon()
+            self.reclaim_soon(is_thorough=True)
 
-    def reclaim_soon(self) -> None:
-        """Start reclaiming the space of LevelDB's tables in the background."""
+    def reclaim_soon(self, *, is_thorough: bool = False) -> None:
+        """Start reclaiming the space of LevelDB's tables in the background. Unless it `is_thorough`, this
+        leaves out the events after the newest one that was removed since the start."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
         self._reclaiming_bytes, self._removed_bytes = self._removed_bytes, 0
+        compacted_end = EVENT + pack_revision(max(self._state()[1], 0) + 1, 0)
+        events = EVENT, compacted_end if is_thorough else self._backlog.last_event + b"\x00"
         # Flush first: LevelDB's size estimates, from which the pieces are cut, leave out the memtable.
-        self._loop.run_in_executor(self._threads, self._sync).add_done_callback(self._begin_reclaiming)
+        synced = self._loop.run_in_executor(self._threads, self._sync)
+        synced.add_done_callback(partial(self._begin_reclaiming, events))
 
-    def _begin_reclaiming(self, synced: asyncio.Future[None]) -> None:
+    def _begin_reclaiming(self, events: tuple[bytes, bytes], synced: asyncio.Future[None]) -> None:
         if not self._check_result(synced):
             return
-        events = EVENT, EVENT + pack_revision(max(self._state()[1], 0) + 1, 0)
         try:
             # Deletes leave gaps among the newest versions too.
             for start, stop in (events, (INDEX, INDEX_END), (LATEST, LATEST_END)):
@@ -368,7 +362,7 @@ class Sweeper:
         return pieces(self._approximate_size, start, stop, min(PIECE_BYTES, fitting_bytes))
 
     def _reclaim_next(self) -> None:
-        """Compact the next piece in a thread, then pause for as long as that took."""
+        """Compact the next piece in a thread, then pause for as long as that took if clients are served."""
         assert self._loop is not None
         if self._stopped.is_set() or not self._pieces:
             self._pieces.clear()
@@ -388,7 +382,8 @@ class Sweeper:
     def _reclaimed(self, done: asyncio.Future[float]) -> None:
         if self._check_result(done):
             assert self._loop is not None
-            self._loop.call_later(done.result(), self._reclaim_next)
+            is_idle = self._pace.idleness.is_idle(perf_counter())
+            self._loop.call_later(0 if is_idle else done.result(), self._reclaim_next)
 
     def _check_result(self, done: asyncio.Future[Any]) -> bool:
         """Whether work in a thread succeeded and this sweeper still runs. Reports any error to `failed`."""
@@ -404,15 +399,13 @@ class Sweeper:
         """Do a slice at once, without a pause before it."""
         self._account(self._sweep_slice())
 
-    def _run_slice(self) -> None:
+    def _run_turn(self) -> None:
         self._timer = None
         if self._stopped.is_set():
             return
-        self._set_pace()
-        began = perf_counter()
+        began_s = perf_counter()
         try:
-            if not self._is_done():
-                self._account(self._sweep_slice())
+            self._run_slices(self._pace.begin_turn(began_s))
             full = self._backlog.take_full()
         except Exception as error:
             self._failed(error)
@@ -427,21 +420,19 @@ class Sweeper:
             self._unsynced_bytes = 0
             self._suspend_for(self._sync)
         elif not self._is_done():
-            pause_slices = 0.0 if self._is_space_short else self._pause_slices
-            pause_s = max((perf_counter() - began) * pause_slices, PAUSE_S_MIN)
-            self._due_s = self._loop.time() + pause_s
-            self._timer = self._loop.call_at(self._due_s, self._run_slice)
+            pause_s = self._pace.begin_pause(began_s, perf_counter(), is_space_short=self._is_space_short)
+            self._timer = self._loop.call_later(pause_s, self._run_turn)
         else:
             self._maybe_reclaim()
 
-    def _set_pace(self) -> None:
-        """Lengthen the pauses if this slice begins late, and shorten them if it begins in time."""
-        assert self._loop is not None
-        if self._due_s:
-            is_late = self._loop.time() - self._due_s > LATE_S
-            pause_slices = self._pause_slices * (2.0 if is_late else 0.9)
-            self._pause_slices = min(max(pause_slices, 1.0), PAUSE_SLICES_MAX)
-        self._due_s = 0.0
+    def _run_slices(self, until_s: float) -> None:
+        """Run one slice, and more until `until_s`, unless a merge is due first."""
+        for _ in range(TURN_SLICES_MAX):
+            if self._is_done():
+                return
+            self.slice_now()
+            if self._backlog.has_full or self._is_index_merge_due or perf_counter() >= until_s:
+                return
 
     def _suspend_for(self, work: Callable[[], int | None]) -> None:
         """Run no slices until `work` has finished in a thread. `work` returns how many bytes it freed."""
@@ -455,9 +446,8 @@ class Sweeper:
         if done.garbage_bytes:
             self._collector.record_swept(done.garbage_bytes)
             self._maybe_collect()
-        for record, size_bytes in done.removed:
-            self._removed_bytes += size_bytes
-            self._backlog.add(record, size_bytes)
+        self._removed_bytes += sum(map(len, done.removed)) + done.value_bytes
+        self._backlog.add(done.removed, done.value_bytes)
         for revision, future in self._waiting:
             if swept_end(revision) <= done.swept and not future.done():
                 future.set_result(None)

@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import os
 from bisect import bisect_left
+from collections import Counter
 from pathlib import Path
 
 import grpc
@@ -16,10 +17,11 @@ import pytest
 
 from kvstore.errors import ApiError
 from kvstore.mvcc import compaction
-from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END
+from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, pack_revision
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.storage import sweeper
 from kvstore.storage.errors import StateFailed
+from kvstore.storage.sweep_pace import TURN_SLICES_MAX
 from kvstore.store import Store
 from raft import Command
 from tests.support.kvstore.files import copy_state
@@ -150,8 +152,8 @@ def test_the_revision_outlives_the_compaction_of_its_delete(store: Store, tmp_pa
 
 
 async def test_many_versions_in_small_slices(store: Store) -> None:
-    """Counted, not timed: each slice reads and deletes a limited amount, and the event loop runs between any
-    two. Writes in between are neither delayed nor lost."""
+    """Counted, not timed: each slice reads and deletes a limited amount, and the event loop runs after a few
+    of them. Writes in between are neither delayed nor lost."""
     for first in range(0, 20_000, 1000):
         fill(
             store, *(PutRequest(key=b"%04d" % (i % 500), value=bytes(20)) for i in range(first, first + 1000))
@@ -178,42 +180,29 @@ async def test_many_versions_in_small_slices(store: Store) -> None:
                 fill(store, PutRequest(key=b"other"))
     assert max(each.events for each in work) <= 512
     assert max(len(each.removed) for each in work) <= 256
-    assert len(set(turns)) == len(turns) >= (20_000 - 500) // 128
+    assert max(Counter(turns).values()) <= TURN_SLICES_MAX
     found = await ask(store, everything(revision=bound))
     assert found.count == len(found.kvs) == 500 and {kv.version for kv in found.kvs} == {40}
     assert records(store) == 2 * (500 + store.revision - bound)
 
 
-async def test_the_removal_slows_down_while_the_loop_has_other_work(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """By the test's own clock a slice takes 2 ms. While slices begin in time, the pause after each is as
-    long."""
-    now_s = itertools.count(step=0.002)
-    monkeypatch.setattr(sweeper, "perf_counter", lambda: float(next(now_s)))
-    bound = write_history(store)
+async def test_a_turn_that_begins_late_has_more_slices(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a busy loop would run one slice for any number of writes."""
     monkeypatch.setattr(compaction, "SLICE_EVENTS_MAX", 1)
+    fill(store, *[PutRequest(key=b"a")] * 100, compact_request(101))
+    slices, do_slice, waited_s = [], store.sweep_slice, 0.0
+    monkeypatch.setattr(sweeper, "perf_counter", lambda: waited_s + 0.0003 * len(slices))
+    store._sweeper._sweep_slice = lambda: slices.append(None) or do_slice()
     store.start()
-    fill(store, compact_request(bound))
-    sweeping = store._sweeper
-    loop = asyncio.get_running_loop()
 
-    def pause_after(late_s: float) -> float:
-        """Return the length of the pause after a slice that began this late, in slices."""
-        assert sweeping._timer is not None
-        sweeping._timer.cancel()
-        begin_s = loop.time()
-        sweeping._due_s = begin_s - late_s
-        sweeping._run_slice()
-        assert sweeping._due_s >= begin_s + 0.002 * sweeping._pause_slices
-        return sweeping._pause_slices
+    def slices_after(wait_s: float) -> int:
+        nonlocal waited_s
+        waited_s, before = waited_s + wait_s, len(slices)
+        store._sweeper._timer.cancel()
+        store._sweeper._run_turn()
+        return len(slices) - before
 
-    in_time = -3600.0
-    assert pause_after(in_time) == 1.0
-    assert [pause_after(0.1) for _ in range(5)] == [2.0, 4.0, 4.0, 4.0, 4.0]
-    assert 1.0 < pause_after(in_time) < 4.0
-    assert [pause_after(in_time) for _ in range(30)][-1] == 1.0
-    await until_swept(store)
+    assert [slices_after(each) for each in (0.0, 0.001, 0.009, 0.1)] == [1, 1, 7, 14]
 
 
 def test_a_slice_is_bounded_by_bytes_too(store: Store) -> None:
@@ -225,8 +214,8 @@ def test_a_deleted_value_counts_with_its_own_size(store: Store) -> None:
     """The sweeper uses these sizes to decide whether to reclaim space. Without them it never would."""
     fill(store, PutRequest(key=b"a", value=bytes(100_000)), DeleteRangeRequest(key=b"a"), compact_request(3))
     while not store.is_swept:
-        removed = store.sweep_slice().removed
-    assert sum(size for _, size in removed) > 100_000
+        done = store.sweep_slice()
+    assert done.value_bytes > 100_000
 
 
 def test_keys_that_nobody_writes_cost_a_compaction_nothing(store: Store) -> None:
@@ -250,6 +239,22 @@ async def test_space_comes_back_while_it_runs(store: Store, monkeypatch: pytest.
     fill(store, compact_request(store.revision))
     await until(lambda: store.size_bytes() < full / 5)
     assert (await ask(store, everything())).count == 10
+
+
+async def test_only_a_request_rewrites_events_after_the_last_removed_one(store: Store, monkeypatch) -> None:
+    monkeypatch.setattr(sweeper, "RECLAIM_BYTES_MIN", 1)
+    stops, reclaim = [], store._sweeper._reclaim
+    store._sweeper._reclaim = lambda start, stop: stops.append(stop) or reclaim(start, stop)
+    for _ in range(2):
+        fill(store, *(PutRequest(key=b"%d" % i, value=os.urandom(500)) for i in range(100)))
+        store.flush()
+    store.start()
+    fill(store, compact_request(store.revision))
+    await until(lambda: stops and not store.is_reclaiming)
+    assert EVENT + pack_revision(101, 0) < max(stops) < EVENT + pack_revision(102, 0)
+    store.reclaim_soon()
+    await until(lambda: not store.is_reclaiming)
+    assert max(stops) == EVENT + pack_revision(store.revision + 1, 0)
 
 
 async def test_a_failed_slice_ends_the_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,8 +9,9 @@ import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server import backups
-from kvstore.server.backups import BURST_S, IDLE_S, BackupService, paced
+from kvstore.server.backups import BURST_S, paced
 from kvstore.server.context import ApiContext
+from kvstore.slices import IDLE_SECONDS
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
 
@@ -66,19 +67,19 @@ async def test_a_piece_that_overruns_the_burst_does_not_raise_the_share(monkeypa
 async def test_without_clients_it_stops_resting_but_lets_the_loop_run(monkeypatch):
     loop = Loop(monkeypatch)
     assert await loop.send(b"", activity=lambda: 7, piece_s=1.1 * BURST_S) == [b""] * PIECES
-    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_S / 2, abs=2 * BURST_S)
+    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_SECONDS / 2, abs=2 * BURST_S)
     assert loop.turns >= PIECES
 
 
 async def test_it_rests_again_when_a_client_comes(monkeypatch):
     loop = Loop(monkeypatch)
-    await loop.send(b"piece", activity=lambda: int(loop.now_s > 2 * IDLE_S), piece_s=1.1 * BURST_S)
-    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_S, abs=3 * BURST_S)
+    await loop.send(b"piece", activity=lambda: int(loop.now_s > 2 * IDLE_SECONDS), piece_s=1.1 * BURST_S)
+    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_SECONDS, abs=3 * BURST_S)
 
 
 async def test_answers_on_either_path_and_writes_are_activity(store):
     context = ApiContext(store, LocalReplica(store))
-    activity = BackupService(context)._activity
+    activity = store.activity
     for act in (
         lambda: context.encoded_header(1),
         lambda: context.with_header(PutResponse()),

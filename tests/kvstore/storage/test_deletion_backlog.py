@@ -73,25 +73,24 @@ def test_a_range_is_merged_after_so_many_removed_records(
     monkeypatch.setattr(deletion_backlog, "BACKLOG_RECORDS_MAX", 2)
     monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 3)
     found = DeletionBacklog(level_db)
-    for number in (5, 1, 9):
-        found.add(INDEX + b"%d" % number, 10)
-    found.add(LATEST + b"a", 10)
+    found.add([INDEX + b"5"], 0)
+    found.add([INDEX + b"9", LATEST + b"a", INDEX + b"1"], 10)
     assert found.has_full
     [full] = found.take_full()
-    assert (full.low, full.high, full.count, full.size_bytes) == (INDEX + b"1", INDEX + b"9", 3, 30)
+    assert (full.low, full.high, full.count, full.size_bytes) == (INDEX + b"1", INDEX + b"9", 3, 6)
     assert not found.has_full and found.take_full() == []
-    found.add(LATEST + b"b", 10)
+    found.add([LATEST + b"b"], 10)
     [full] = found.take_full()
-    assert (full.low, full.high, full.count) == (LATEST + b"a", LATEST + b"b", 2)
+    assert (full.low, full.high, full.count, full.size_bytes) == (LATEST + b"a", LATEST + b"b", 2, 24)
 
 
 def test_markers_of_long_keys_are_merged_sooner(level_db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """They take space, and the disk may be full."""
     monkeypatch.setattr(deletion_backlog, "BACKLOG_BYTES_MAX", 1000)
     found = DeletionBacklog(level_db)
-    found.add(INDEX + b"1" + bytes(500), 10)
+    found.add([INDEX + b"1" + bytes(500)], 0)
     assert not found.has_full
-    found.add(INDEX + b"2" + bytes(500), 10)
+    found.add([INDEX + b"2" + bytes(500)], 0)
     assert found.has_full
 
 

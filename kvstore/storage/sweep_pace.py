@@ -1,0 +1,48 @@
+"""How much of the event loop's time the sweeper takes.
+
+The sweeper works in *turns* of one or more slices, and pauses after each.
+
+    no client waits      it does not pause, but the loop runs after each slice
+    clients are served   a turn is one slice, and the pause is twice as long
+    the loop is busy     turns begin late. They grow with the delay, or writers would supersede versions
+                         faster than the sweeper removes them
+    space is short       writes depend on the sweep, so it pauses only for `PAUSE_S_MIN`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.slices import Idleness
+
+PAUSE_S_MIN = 0.001
+PAUSE_TURNS = 2.0
+"""The length of a pause, as a multiple of the turn before."""
+DELAY_SHARE = 1 / 4
+"""A turn lasts for this share of the time by which it is late: a fifth of a saturated loop."""
+TURN_S_MAX = 0.004
+TURN_SLICES_MAX = 16
+"""A turn begins no further slice after so long, or so many."""
+
+
+class SweepPace:
+    """Times are those of `time.perf_counter`."""
+
+    def __init__(self, activity: Callable[[], int]) -> None:
+        """`activity`: see `Idleness`."""
+        self.idleness = Idleness(activity)
+        self._due_s: float | None = None
+        """When the pause ends; None if the next turn follows none."""
+
+    def begin_turn(self, now_s: float) -> float:
+        """Return the time until which a turn that begins now may start further slices."""
+        due_s, self._due_s = self._due_s, None
+        return now_s if due_s is None else now_s + min((now_s - due_s) * DELAY_SHARE, TURN_S_MAX)
+
+    def begin_pause(self, began_s: float, now_s: float, *, is_space_short: bool) -> float:
+        """Return how long to pause after the turn from `began_s` until now."""
+        if self.idleness.is_idle(now_s):
+            return 0.0
+        pause_s = PAUSE_S_MIN if is_space_short else max((now_s - began_s) * PAUSE_TURNS, PAUSE_S_MIN)
+        self._due_s = now_s + pause_s
+        return pause_s
