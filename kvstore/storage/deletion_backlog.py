@@ -32,16 +32,22 @@ these records. With a lower limit the same tables would be rewritten repeatedly.
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
 """Markers contain the key, and take space until they are compacted, even on a full disk. Only long keys reach
 this limit first."""
+OVERFULL_FACTOR = 4
+"""While LevelDB compacts, the sweeper may remove up to this multiple of the limits from the history. Under
+sustained writes LevelDB's thread is busy, and a sweeper that waited for it each time would never catch up."""
+REST_FILL_MIN = 1 / 8
+"""A sweep that has filled a range also has its rest compacted at the end, from this share of the limits."""
 
 
 class RemovedRange:
     """The key range and the totals of the records of one family that were deleted and await compaction."""
 
-    __slots__ = ("count", "high", "low", "marker_bytes", "size_bytes")
+    __slots__ = ("count", "high", "is_rest", "low", "marker_bytes", "size_bytes")
 
     def __init__(self, record: bytes) -> None:
         self.low = self.high = record
         self.count = self.size_bytes = self.marker_bytes = 0
+        self.is_rest = False
 
     def add(self, records: list[bytes], value_bytes: int) -> None:
         """`records` must be sorted."""
@@ -52,9 +58,20 @@ class RemovedRange:
         self.marker_bytes += marker_bytes
 
     @property
-    def is_full(self) -> bool:
+    def fill(self) -> float:
+        """The markers as a multiple of their limit."""
         records_max = BACKLOG_RECORDS_MAX if self.low[:1] == LATEST else HISTORY_BACKLOG_RECORDS_MAX
-        return self.count >= records_max or self.marker_bytes >= BACKLOG_BYTES_MAX
+        return max(self.count / records_max, self.marker_bytes / BACKLOG_BYTES_MAX)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether this range is due for compaction."""
+        return self.is_rest or self.fill >= 1
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether nothing more may be removed until this range is compacted."""
+        return self.fill >= (1 if self.low[:1] == LATEST else OVERFULL_FACTOR)
 
 
 class DeletionBacklog:
@@ -63,14 +80,19 @@ class DeletionBacklog:
     def __init__(self, level_db: Any) -> None:
         self._level_db = level_db
         self._open: dict[bytes, RemovedRange] = {}
-        self._full: list[RemovedRange] = []
+        self._filled: set[bytes] = set()
+        """The families of which the current sweep has filled a range."""
         self.last_event = EVENT
         """The key of the newest event that was deleted."""
 
     @property
     def has_full(self) -> bool:
         """Whether some ranges are due for compaction."""
-        return bool(self._full)
+        return any(each.is_full for each in self._open.values())
+
+    @property
+    def has_overfull(self) -> bool:
+        return any(each.is_overfull for each in self._open.values())
 
     def add(self, records: list[bytes], value_bytes: int) -> None:
         """Record that `records` were deleted. `value_bytes`: see `SweptSlice`."""
@@ -83,12 +105,18 @@ class DeletionBacklog:
             if family == EVENT:
                 self.last_event = max(self.last_event, removed.high)
             if removed.is_full:
-                self._full.append(self._open.pop(family))
+                self._filled.add(family)
             del rest[first:]
+
+    def end_sweep(self) -> None:
+        """Record that the sweep has removed all that it had to."""
+        for family, each in self._open.items():
+            each.is_rest |= family in self._filled and each.fill >= REST_FILL_MIN
+        self._filled.clear()
 
     def take_full(self) -> list[RemovedRange]:
         """Remove and return the full ranges, prepared for `compact_range`."""
-        full, self._full = self._full, []
+        full = [self._open.pop(family) for family, each in list(self._open.items()) if each.is_full]
         for removed in full:
             touch(self._level_db, removed.low)
             touch(self._level_db, removed.high)

@@ -12,9 +12,10 @@ the sweeper requests that (`leveldb.compact_range`), in a thread and piece by pi
 compaction LevelDB compacts nothing else, and if too many level-0 tables pile up meanwhile, it stalls writes.
 
 Until it is compacted, a deleted record remains as a deletion marker, and long runs of markers slow down scans
-(kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper waits
-until LevelDB has compacted their range. It leaves out wide ranges with few markers. But before the sweep
-scans the index (kvstore.mvcc.predecessors), it compacts those too: together they may have formed a long run.
+(kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper has
+LevelDB compact their range, and waits if it gets too far ahead of that. It leaves out wide ranges with few
+markers. But before the sweep scans the index (kvstore.mvcc.predecessors), it compacts those too: together
+they may have formed a long run.
 
 The sweeper also runs the garbage collector of the value files (kvstore.storage.collector), and the scrub
 (kvstore.storage.scrub). Between flushes, it syncs the value files (`write_back`).
@@ -142,7 +143,9 @@ class Sweeper:
         self._has_index_markers = False
         """Whether full ranges of the index were left uncompacted since it was last scanned."""
         self._is_index_merge_due = False
+        self._is_merging = False
         self._is_suspended = False
+        """Whether slices wait for that merge."""
         self._collector = Collector(db, self._threads, damage, flush=sync, is_swept=is_done)
         self._collecting: asyncio.Task[None] | None = None
         self.scrub = Scrub(db, self._threads, damage)
@@ -406,43 +409,56 @@ class Sweeper:
         began_s = perf_counter()
         try:
             self._run_slices(self._pace.begin_turn(began_s))
-            full = self._backlog.take_full()
+            if self._is_done():
+                self._backlog.end_sweep()
+            self._is_suspended = self._must_wait()
+            if not self._is_merging:
+                self._begin_merge()
         except Exception as error:
             self._failed(error)
             return
         assert self._loop is not None
-        if full:
-            self._suspend_for(lambda: self._compact_backlog(full))
-        elif self._is_index_merge_due:
-            self._is_index_merge_due = self._has_index_markers = False
-            self._suspend_for(self._compact_index)
-        elif self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
-            self._unsynced_bytes = 0
-            self._suspend_for(self._sync)
-        elif not self._is_done():
+        if self._is_done():
+            self._maybe_reclaim()
+        elif not self._is_suspended:
             pause_s = self._pace.begin_pause(began_s, perf_counter(), is_space_short=self._is_space_short)
             self._timer = self._loop.call_later(pause_s, self._run_turn)
-        else:
-            self._maybe_reclaim()
 
     def _run_slices(self, until_s: float) -> None:
-        """Run one slice, and more until `until_s`, unless a merge is due first."""
+        """Run one slice, and more until `until_s`."""
         for _ in range(TURN_SLICES_MAX):
-            if self._is_done():
+            if self._is_done() or self._must_wait():
                 return
             self.slice_now()
-            if self._backlog.has_full or self._is_index_merge_due or perf_counter() >= until_s:
+            if perf_counter() >= until_s:
                 return
 
-    def _suspend_for(self, work: Callable[[], int | None]) -> None:
-        """Run no slices until `work` has finished in a thread. `work` returns how many bytes it freed."""
+    def _must_wait(self) -> bool:
+        """Return whether the next slice must wait for the work of `_begin_merge`."""
+        if self._is_index_merge_due or self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
+            return True
+        return self._backlog.has_full if self._is_space_short else self._backlog.has_overfull
+
+    def _begin_merge(self) -> None:
+        """Start a LevelDB compaction or a flush in a thread, if one is due."""
+        work: Callable[[], int | None]
+        if full := self._backlog.take_full():
+            work = partial(self._compact_backlog, full)
+        elif self._is_index_merge_due:
+            self._is_index_merge_due = self._has_index_markers = False
+            work = self._compact_index
+        elif self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
+            self._unsynced_bytes = 0
+            work = self._sync
+        else:
+            return
         assert self._loop is not None
-        self._is_suspended = True
-        self._loop.run_in_executor(self._threads, work).add_done_callback(self._resume)
+        self._is_merging = True
+        self._loop.run_in_executor(self._threads, work).add_done_callback(self._merged)
 
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
-        self._is_index_merge_due = done.begins_scan and self._has_index_markers
+        self._is_index_merge_due |= done.begins_scan and self._has_index_markers
         if done.garbage_bytes:
             self._collector.record_swept(done.garbage_bytes)
             self._maybe_collect()
@@ -460,14 +476,16 @@ class Sweeper:
         is_urgent = COPIES * self._removed_bytes > self._room_bytes and self._can_reclaim(table_bytes)
         share_bytes = (table_bytes + self._db.files.size_bytes) // RECLAIM_SHARE
         enough_bytes = max(RECLAIM_BYTES_MIN, min(share_bytes, table_bytes))
-        if is_urgent or (self._removed_bytes >= enough_bytes and self._is_done()):
+        is_finished = self._is_done() and not self._is_merging and not self._backlog.has_full
+        if is_urgent or (self._removed_bytes >= enough_bytes and is_finished):
             self.reclaim_soon()
 
     def _can_reclaim(self, table_bytes: int) -> bool:
         return self._removed_bytes > table_bytes // RECLAIM_SHARE_SHORT
 
-    def _resume(self, done: asyncio.Future[int | None]) -> None:
-        self._is_suspended = False
+    def _merged(self, done: asyncio.Future[int | None]) -> None:
+        """`done` has the bytes that were freed, if any."""
+        self._is_merging = self._is_suspended = False
         if not self._check_result(done):
             return
         self._removed_bytes = max(self._removed_bytes - (done.result() or 0), 0)
@@ -488,10 +506,9 @@ class Sweeper:
         for removed in full:
             if self._stopped.is_set():
                 break
-            if (
-                self._approximate_size(removed.low, removed.high)
-                <= BACKLOG_SHARE * removed.size_bytes + PIECE_BYTES // 8
-            ):
+            # The widest range does not grow with the fill: flushes wait for its compaction.
+            bytes_max = BACKLOG_SHARE * removed.size_bytes / removed.fill + PIECE_BYTES // 8
+            if self._approximate_size(removed.low, removed.high) <= bytes_max:
                 compact_range(self._db, removed.low, removed.high + b"\x00")
                 freed_bytes += removed.size_bytes
             elif removed.low.startswith(INDEX):

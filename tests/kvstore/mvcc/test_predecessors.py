@@ -15,7 +15,14 @@ from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.storage import deletion_backlog, sweeper
 from kvstore.store import Store
 from tests.kvstore.transfer import install, records
-from tests.support.kvstore.helpers import compact_request, fill, sweep_all, until, until_swept, write_history
+from tests.support.kvstore.helpers import (
+    compact_request,
+    fill,
+    sweep_all,
+    until_merged,
+    until_swept,
+    write_history,
+)
 from tests.support.kvstore.value_files import with_value_files
 
 ALWAYS, NEVER = 0, 2
@@ -167,5 +174,5 @@ async def test_markers_that_are_not_merged_leave_the_memtable(store, monkeypatch
     overwrite(store, 100, times=2)
     store.start()
     fill(store, compact_request(store.revision))
-    await until(lambda: store.is_swept and not store._sweeper._is_suspended)
+    await until_merged(store)
     assert store._db.unflushed_bytes < 1000

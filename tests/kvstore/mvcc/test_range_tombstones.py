@@ -40,6 +40,7 @@ from tests.support.kvstore.helpers import (
     filled,
     stored_keys,
     until,
+    until_merged,
     write_deferred,
 )
 
@@ -117,6 +118,7 @@ async def test_no_long_row_of_deletion_markers_remains(store: Store, monkeypatch
     """LevelDB compacts a range before more records are removed there; less often in the history."""
     monkeypatch.setattr(deletion_backlog, "BACKLOG_RECORDS_MAX", 1000)
     monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 3000)
+    monkeypatch.setattr(deletion_backlog, "OVERFULL_FACTOR", 1)
     filled(store, 8000)
     sizes: dict[bytes, list[int]] = {LATEST: [], INDEX: [], EVENT: []}
     lying_before: list[int] = []
@@ -134,13 +136,13 @@ async def test_no_long_row_of_deletion_markers_remains(store: Store, monkeypatch
     store.start()
     fill(store, DELETE_ALL)
     fill(store, compact_request(store.revision))
-    await until(lambda: not store._range_tombstones and store.is_swept and not store._sweeper._is_suspended)
+    await until_merged(store)
     assert stored_keys(store) == 0
     assert len(sizes[LATEST]) >= 7
-    assert all(1000 <= each < 1000 + deletes.SLICE_KEYS_MAX for each in sizes[LATEST])
+    assert all(1000 <= each < 1000 + deletes.SLICE_KEYS_MAX for each in sizes[LATEST][:-1])
     for family in (INDEX, EVENT):  # the put of each key
         assert len(sizes[family]) >= 2
-        assert all(3000 <= each < 3000 + 2 * compaction.SLICE_EVENTS_MAX for each in sizes[family])
+        assert all(3000 <= each < 3000 + 2 * compaction.SLICE_EVENTS_MAX for each in sizes[family][:-1])
     assert not any(lying_before)  # nothing was removed meanwhile
 
 
@@ -159,9 +161,7 @@ async def test_space_that_merges_have_given_back_is_not_asked_for_again(
     async def removed() -> None:
         fill(store, DELETE_ALL)
         fill(store, compact_request(store.revision))
-        await until(
-            lambda: not store._range_tombstones and store.is_swept and not store._sweeper._is_suspended
-        )
+        await until_merged(store)
 
     monkeypatch.setattr(deletion_backlog, "BACKLOG_RECORDS_MAX", 1000)
     monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 1000)

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvstore.mvcc import compaction
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, LATEST, pack_revision
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.storage import deletion_backlog
+from kvstore.storage import deletion_backlog, sweeper
 from kvstore.storage.deletion_backlog import DeletionBacklog, touch
 from kvstore.storage.leveldb import compact_range, open_level_db
 from kvstore.store import Store
-from tests.support.kvstore.helpers import compact_request, fill, until
+from tests.support.kvstore.helpers import DEADLINE_S, compact_request, fill, until, until_merged
 
 RECORDS = 5000
 
@@ -94,6 +96,34 @@ def test_markers_of_long_keys_are_merged_sooner(level_db: Any, monkeypatch: pyte
     assert found.has_full
 
 
+def test_the_rest_is_merged_only_after_a_sweep_that_has_filled_a_range(level_db, monkeypatch) -> None:
+    monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 4)
+    found = DeletionBacklog(level_db)
+    found.add([event(number) for number in range(4)], 0)
+    assert found.take_full()
+    for number, is_merged in ((4, True), (5, False)):
+        found.add([event(number)], 0)
+        assert not found.has_full
+        found.end_sweep()
+        assert bool(found.take_full()) == is_merged
+
+
+@pytest.mark.parametrize(("is_space_short", "removed"), [(False, 10 + 40), (True, 10)])
+async def test_the_sweep_gets_only_so_far_ahead_of_a_merge(store, monkeypatch, is_space_short, removed):
+    monkeypatch.setattr(deletion_backlog, "HISTORY_BACKLOG_RECORDS_MAX", 10)
+    monkeypatch.setattr(compaction, "SLICE_RECORDS_MAX", 2)
+    monkeypatch.setattr(sweeper, "TURN_SLICES_MAX", 1)
+    may_merge = threading.Event()
+    monkeypatch.setattr(store._sweeper, "_compact_backlog", lambda full: may_merge.wait(DEADLINE_S))
+    fill(store, *[PutRequest(key=b"a")] * 100, compact_request(101))
+    store.note_space(is_short=is_space_short)
+    store.start()
+    await until(lambda: store._sweeper._is_suspended)
+    assert sum(1 for _ in store._db.iterator(start=EVENT, stop=EVENT_END)) == 100 - removed
+    may_merge.set()
+    await until_merged(store)
+
+
 async def test_history_that_is_removed_while_somebody_reads_is_forgotten(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,8 +134,7 @@ async def test_history_that_is_removed_while_somebody_reads_is_forgotten(
     store.start()
     view = store._view()
     fill(store, compact_request(store.revision))
-    sweeping = store._sweeper
-    await until(lambda: store.is_swept and not sweeping._is_suspended)
+    await until_merged(store)
     bound = EVENT + pack_revision(store.revision - len(keys) - 50, 0)
     assert store._db.approximate_size(EVENT, bound) == 0
     assert sum(1 for _ in view.keys(EVENT, EVENT_END)) == 10 * len(keys)

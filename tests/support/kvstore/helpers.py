@@ -91,6 +91,12 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.01)
 
 
+async def until_merged(store: Store) -> None:
+    """Wait until the sweep has ended, and LevelDB has compacted the ranges that it has filled."""
+    work = store._sweeper
+    await until(lambda: work._is_done() and not work._is_merging and not work._backlog.has_full)
+
+
 async def until_swept(store: Store) -> None:
     async with asyncio.timeout(DEADLINE_S):
         await store.wait_swept(store.compact_revision)
