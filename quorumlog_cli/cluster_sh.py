@@ -4,10 +4,12 @@ import sys
 
 from quorumlog_cli.commands.cluster.subcommands import main
 from quorumlog_cli.console.exits import Exit, complain
+from quorumlog_cli.console.grpcio_settings import configure_grpcio
 from quorumlog_cli.console.streams import occupy_standard_streams
 
 if __name__ == "__main__":
     occupy_standard_streams()
+    configure_grpcio()
     try:
         sys.exit(main(sys.argv[1:], "./cluster.sh"))
     except KeyboardInterrupt:

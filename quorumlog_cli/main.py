@@ -6,7 +6,6 @@ A command loads only what it uses: only servers import server code, and gRPC is 
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -16,6 +15,7 @@ from typing import Any, Final
 from quorumlog_cli.cluster.defaults import default_endpoints
 from quorumlog_cli.console.arguments import CommandParser, Parser, add_global_options
 from quorumlog_cli.console.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
+from quorumlog_cli.console.grpcio_settings import configure_grpcio
 from quorumlog_cli.console.login import LOGIN_OPTIONS
 from quorumlog_cli.console.streams import occupy_standard_streams
 
@@ -125,9 +125,8 @@ _GLOBAL_OPTIONS_WITH_VALUE: Final = frozenset(
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status. No mistake of a user causes a traceback."""
     occupy_standard_streams()
-    # gRPC writes its own lines to standard error whenever a connection ends. Whatever matters is an exception
-    # as well, and we report that ourselves. gRPC reads this variable when it is imported.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    if argv is None:  # otherwise the process belongs to the caller
+        configure_grpcio()
     args_given = as_options(list(sys.argv[1:] if argv is None else argv))
     command = command_in(args_given)
     name = f"quorumlog {command}" if command else "quorumlog"

@@ -1,4 +1,9 @@
-"""Starts processes that do not outlive this one, however it ends."""
+"""Starts processes that do not outlive this one, however it ends.
+
+This also runs in users' tests, whose process may use grpcio. On macOS its fork handlers can abort a child
+before the exec (grpc/grpc#43062). `subprocess` avoids them with posix_spawn, but only without `close_fds`,
+`pass_fds`, `cwd` and `start_new_session`. So the guard closes the descriptors and starts the session.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +35,10 @@ def start_child(
     Returns once the process is guarded, after about 20 ms, so the caller may stop it (SIGSTOP) at once."""
     ready, ready_child = os.pipe()
     lifeline = _lifeline(os.getpid())
-    guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid()), str(lifeline), str(ready_child)]
+    arguments = (os.getpid(), lifeline, ready_child, int(has_session))
+    guard = [sys.executable, "-I", "-S", str(_GUARD), *map(str, arguments)]
     try:
+        os.set_inheritable(ready_child, True)
         with log_path.open("ab") as log:
             process = subprocess.Popen(
                 [*guard, *command],
@@ -39,8 +46,7 @@ def start_child(
                 stdout=subprocess.PIPE if is_piped else log,
                 stderr=log,
                 env=environment,
-                start_new_session=has_session,
-                pass_fds=(lifeline, ready_child),
+                close_fds=False,
             )
         os.close(ready_child)
         ready_child = -1
@@ -57,5 +63,6 @@ def _lifeline(process_id: int) -> int:
     """Return the reading end of a pipe whose other end stays open until this process ends. A forked child
     has another id, and so gets a pipe of its own."""
     reading, writing = os.pipe()
+    os.set_inheritable(reading, True)
     close_on_fork(writing)
     return reading

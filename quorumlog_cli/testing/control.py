@@ -45,7 +45,8 @@ async def wait_until_published(nodes: Sequence[Node], *, has_labels: bool) -> No
 def set_ack_policy(node: Node, options: str) -> None:
     command = [sys.executable, "-P", "-m", "quorumlog", "ack", "set", *shlex.split(options)]
     command += ["--endpoints", node.endpoint, "--timeout", f"{TIMEOUT_S:g}"]
-    done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True)
+    # With `close_fds` it would fork on macOS. quorumlog_cli.cluster.child says why it must not.
+    done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, close_fds=False)
     if done.returncode:
         raise ClusterError(f"cannot set ack_policy={options!r}: {done.stderr.strip()}")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import signal
 import sys
 from collections.abc import Sequence
 from subprocess import PIPE, STDOUT
@@ -24,7 +25,7 @@ def command_line(cluster: Cluster, arguments: Sequence[str]) -> str:
 
 
 async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
-    """Run a command to its end, and return what it has printed."""
+    """Run a command to its end, and return what it has printed. If it fails, that output says why."""
     needs_login = arguments[0] == "ctl" and bool(cluster.login.user)
     login = [f"--user={cluster.login.user}", "--password-file=/dev/stdin"] if needs_login else []
     place = {
@@ -32,22 +33,36 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
         PORT_VARIABLE: str(cluster.port),
         COORDINATOR_PORT_VARIABLE: str(cluster.coordinator_port),
     }
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "quorumlog", "cluster", *arguments, *login),
-        stdin=PIPE,
-        stdout=PIPE,
-        stderr=STDOUT,
-        env=os.environ | place,
-    )
+    line = command_line(cluster, arguments)
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-P", "-m", "quorumlog", "cluster", *arguments, *login),
+            stdin=PIPE,
+            stdout=PIPE,
+            stderr=STDOUT,
+            env=os.environ | place,
+        )
+    except OSError as error:
+        output = f"The command could not be started, and has changed nothing: {error}"
+        return {"command": line, "is_ok": False, "output": output}
     try:
         printed, _ = await process.communicate(cluster.login.password.encode() if needs_login else b"")
     finally:
-        await process.wait()  # even if cancelled, or the command could take effect after a scenario's cleanup
-    return {
-        "command": command_line(cluster, arguments),
-        "is_ok": process.returncode == 0,
-        "output": printable_lines(printed.decode(errors="replace").strip()),
-    }
+        # Even if cancelled, or the command could take effect after a scenario's cleanup.
+        status = await process.wait()
+    output = printable_lines(printed.decode(errors="replace").strip())
+    return {"command": line, "is_ok": status == 0, "output": _with_reason(output, status)}
+
+
+def _with_reason(output: str, status: int) -> str:
+    """Add how a command has ended, if it could not say why it failed."""
+    if status < 0:
+        ending = f"was ended by signal {-status} ({signal.strsignal(-status)})"
+    elif status and not output:
+        ending = f"ended with status {status}, and printed nothing"
+    else:
+        return output
+    return f"{output}\nThe command {ending}. Whether it has taken effect is unknown.".lstrip()
 
 
 async def run_checked(cluster: Cluster, arguments: Sequence[str]) -> Json:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -146,7 +147,10 @@ async def _post(recipient: Recipient, notice: Notice) -> None:
 async def _run(command: Sequence[str], text: bytes) -> None:
     """Deliver the notice. Raises _Failed and OSError."""
     pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
-    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=nothing, stderr=nothing)
+    # Without `env`, the command would inherit the server's own setting for grpcio's fork handlers.
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=pipe, stdout=nothing, stderr=nothing, env=dict(os.environ)
+    )
     try:
         await process.communicate(text)
     finally:

@@ -1,7 +1,8 @@
-"""Where there is no prctl, a watchdog ends the child of a process that was killed."""
+"""What a child inherits. Where there is no prctl, a watchdog ends the child of a process that was killed."""
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -59,3 +60,16 @@ async def test_the_watchdog_ends_with_the_child(family: Family) -> None:
     _, guarded, watchdog = family
     guarded.kill()
     await until_ended(watchdog)
+
+
+@pytest.mark.parametrize("has_session", [True, False])
+def test_a_child_inherits_only_the_standard_streams(has_session: bool, tmp_path: Path) -> None:
+    with (tmp_path / "of the parent").open("w") as file:
+        os.set_inheritable(file.fileno(), True)
+        process = child.start_child(["/bin/cat"], tmp_path / "log", has_session=has_session, is_piped=True)
+    with process:
+        assert os.getsid(process.pid) == (process.pid if has_session else os.getsid(0))
+        process.stdin.write(b"loaded\n")
+        process.stdin.flush()
+        process.stdout.readline()
+        assert psutil.Process(process.pid).num_fds() == 3

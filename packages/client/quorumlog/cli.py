@@ -16,11 +16,11 @@ The others come with the server. To install it, run `pip install .` in a clone o
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status. `argv` defaults to the arguments of this process."""
-    arguments = list(sys.argv[1:] if argv is None else argv)
     if find_spec("quorumlog_cli") is not None:
         from quorumlog_cli.main import main as run_command
 
-        return run_command(arguments)
+        return run_command(argv)
+    arguments = list(sys.argv[1:] if argv is None else argv)
     if arguments[:1] not in (["outbox"], ["tables"]):
         print(_WITHOUT_SERVER, file=sys.stderr)
         return 1

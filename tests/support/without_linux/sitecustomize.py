@@ -1,5 +1,7 @@
 """Takes away the names, /proc and the abstract sockets that macOS lacks, and adds F_FULLFSYNC.
 
+As on macOS, `subprocess` forks unless it can use posix_spawn, and grpcio waits with poll.
+
 psutil may still read /proc: on macOS it has other ways. This cannot show how a real Mac behaves.
 """
 
@@ -10,6 +12,7 @@ import resource
 import select
 import signal
 import socket
+import subprocess
 import sys
 import time
 
@@ -22,7 +25,9 @@ _NAMES = {
     socket: "TCP_QUICKACK TCP_CORK TCP_KEEPIDLE TCP_USER_TIMEOUT SO_PEERCRED",
     time: "CLOCK_BOOTTIME",
 }
-_fsync, _fcntl, _stat = os.fsync, fcntl.fcntl, os.stat
+_GROUP_ARGUMENT = 17
+"""The position of `gid` among the arguments of `subprocess._fork_exec`."""
+_fsync, _fcntl, _stat, _fork_exec = os.fsync, fcntl.fcntl, os.stat, subprocess._fork_exec
 
 
 def _hide(path):
@@ -56,10 +61,17 @@ def _refuse_fsync(descriptor):
     raise AssertionError("on macOS, fsync does not survive a power cut")
 
 
+def _fork_exec_without_vfork(*arguments):
+    """Python uses no vfork for a child that sets its group. Since 3.14 it has no switch for that."""
+    return _fork_exec(*arguments[:_GROUP_ARGUMENT], os.getegid(), *arguments[_GROUP_ARGUMENT + 1 :])
+
+
 for module, names in _NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)
 sys.modules.pop("selectors", None)  # socket has imported it, and it has chosen epoll
 fcntl.F_FULLFSYNC, fcntl.fcntl = 51, _control
 os.fsync, os.stat = _refuse_fsync, _stat_unless_hidden
+subprocess._fork_exec, subprocess._HAVE_POSIX_SPAWN_CLOSEFROM = _fork_exec_without_vfork, False
+os.environ["GRPC_POLL_STRATEGY"] = "poll"
 sys.addaudithook(_audit)

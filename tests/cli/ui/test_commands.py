@@ -1,0 +1,34 @@
+"""A command of the live view that fails says why."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.ui import commands
+
+UNKNOWN = "Whether it has taken effect is unknown."
+
+
+@pytest.mark.parametrize(
+    ("program", "output"),
+    [
+        ("echo n1 is not running; exit 1", "n1 is not running"),
+        ("exit 3", f"The command ended with status 3, and printed nothing. {UNKNOWN}"),
+        ("kill -9 $$", f"The command was ended by signal 9 (Killed). {UNKNOWN}"),
+        ("echo begun; kill -9 $$", f"begun\nThe command was ended by signal 9 (Killed). {UNKNOWN}"),
+        (None, "The command could not be started, and has changed nothing: [Errno 2] No such file"),
+    ],
+)
+async def test_a_failure_has_a_reason(program, output, tmp_path: Path, monkeypatch) -> None:
+    python = tmp_path / "python"
+    if program:
+        python.write_text(f"#!/bin/sh\n{program}\n")
+        python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    result = await commands.run(Cluster(tmp_path, "./cluster.sh", 1, 2, "", 1, [1]), ["kill", "n1"])
+    assert result["command"] == "./cluster.sh kill n1" and not result["is_ok"]
+    assert result["output"] == output if program else result["output"].startswith(output)
