@@ -117,8 +117,8 @@ class NodeConfig:
         log_bytes_max: How much of the log is kept for members that lag. A member that is further behind gets
             a snapshot. Only whole segments are dropped, so there may be one more. For a member that gets a
             snapshot, up to twice as much is kept, plus the size of the snapshot.
-        log_bytes_min: If it is not 0, only this much of the log is kept while all members are connected and
-            none needs more. A sole voter keeps `log_bytes_max` all the same.
+        log_bytes_min: If it is not 0, at most this much of the log is kept while all members are connected
+            and none needs more. A sole voter keeps `log_bytes_max` all the same.
         log_segment_bytes: The size of each log file, which is preallocated.
         high_water_interval_s: How often the log's length is recorded in a separate file, so that the loss of
             its tail is detected.
@@ -223,8 +223,8 @@ class NodeConfig:
         for name in _AT_LEAST_ONE:
             if getattr(self, name) < 1:
                 faults.append(f"{name} must be at least 1")
-        if not 0 <= self.log_bytes_min <= self.log_bytes_max:
-            faults.append("log_bytes_min must be between 0 and log_bytes_max")
+        if self.log_bytes_min < 0:
+            faults.append("log_bytes_min must not be negative")
         if self.command_bytes_max + ORIGIN_BYTES > ENTRY_DATA_BYTES_MAX:
             faults.append(f"command_bytes_max must be at most {ENTRY_DATA_BYTES_MAX - ORIGIN_BYTES}")
         try:
