@@ -150,6 +150,12 @@ def test_only_a_workflow_that_never_ran_fails_without_a_worker() -> None:
     assert not machine.needs_slot(halted.run)
 
 
+def test_a_rollback_that_has_halted_goes_on_without_a_slot() -> None:
+    running = claim(QUEUED, Lease.RELEASED, "a", has_slot=True).run
+    halted = append(machine.cancel(running, "").run, halt="everywhere").run
+    assert claim(machine.retry(halted).run, Lease.RELEASED, has_slot=False).run.process == "b"
+
+
 def test_a_halt_bars_only_workers_that_are_alive() -> None:
     run = append(OWNED._replace(tried=("b", "gone")), halt="here").run
     assert (run.process, run.tried, run.is_stopped) == ("", ("b", "a"), False)

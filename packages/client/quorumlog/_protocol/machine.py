@@ -298,7 +298,13 @@ def end_rollback(
 
 def _halted(run: Run) -> Run:
     """With tickets, it keeps its slot. Otherwise workflows that wait for its keys could take all slots."""
-    return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
+    run = run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
+    return _unqueued(run) if run.is_aborting else run
+
+
+def _unqueued(run: Run) -> Run:
+    """A rollback does not wait for a slot. The holder may be its parent, whose own rollback waits for it."""
+    return run if has_slot(run) else run._replace(queue="")
 
 
 def _released(run: Run) -> Run:
@@ -467,8 +473,7 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
     if not run.starts and ROLLBACK not in run.holds:  # no worker has had it, so it has had no effect
         left = effects_of_workflow(run, (), reported=False, is_restored=is_restored)
         return Decision(run, status=Status.FAILED, text=reason, attention="", effects=left)
-    queue = run.queue if has_slot(run) else ""  # a rollback does not wait for a slot
-    run = _aborting(_unbarred(run))._replace(queue=queue, is_flagged=False)
+    run = _unqueued(_aborting(_unbarred(run)))._replace(is_flagged=False)
     cancelled = _notify(run, [Entry("cancel", data=reason)])
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
