@@ -157,6 +157,29 @@ async def test_a_cancel_during(waits_in: str, expected: bool, crashes: bool) -> 
         assert await may_be_committed(flow) is expected
 
 
+@pytest.mark.parametrize("crashes", [False, True])
+@virtually
+async def test_a_start_after_the_cancel_is_not_in_the_journal_but_counts(crashes: bool) -> None:
+    async def body(run: Run, pack) -> None:
+        await run.step(nothing, undo=partial(asyncio.sleep, 5))
+        try:
+            await run.sleep(60)
+        finally:
+            await pack.start("p")
+
+    world, (flows, order, _) = World(), shop(body)
+    async with Process(world, flows) as process:
+        await order.start("1")
+        await asyncio.sleep(1)
+        await world.cancel("1")
+        await asyncio.sleep(1 if crashes else 10)
+        process.kill()
+    flows, order, pack = shop(body)
+    async with Process(world, flows):
+        assert await may_be_committed(order) is True
+        assert await pack.status("p")
+
+
 @pytest.mark.parametrize("cancels", [False, True])
 @virtually
 async def test_an_older_worker_proves_nothing_of_a_cancel(cancels: bool, monkeypatch) -> None:

@@ -211,6 +211,8 @@ class ChildCall:
             else:
                 if outcome.kind != "done" or outcome.data:
                     return self._restore(outcome)
+        if verb != "result":
+            self._children.unrecorded.add(self._gid)
         try:
             return await self._with_retries(request, caller)
         finally:

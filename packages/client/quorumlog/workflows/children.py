@@ -39,6 +39,9 @@ class Children:
         """What looks random in the ids with which the function itself has called other workflows."""
         self.cancelled: list[Ended] = []
         """How the workflows have ended that its compensations have cancelled."""
+        self.unrecorded: set[str] = set()
+        """The workflows that the function has started, run or told something without an entry in the journal,
+        as it does after a cancel."""
         self._execution = execution
         self._by_step: defaultdict[str, set[str]] = defaultdict(set)
         self._steps: dict[str, list[str]] = {}
@@ -121,8 +124,10 @@ class Children:
             is_compensated = ended.succeeded and any(step in undone for step in self._steps.get(gid, ()))
             return ended.may_be_committed is not False and not is_compensated
 
-        return any(stands(*each) for each in ends.items()) or any(
-            ended.may_be_committed is not False for ended in self.cancelled
+        return (
+            any(stands(*each) for each in ends.items())
+            or any(ended.may_be_committed is not False for ended in self.cancelled)
+            or any(gid not in ends for gid in self.unrecorded)
         )
 
     def to_hand_on(self) -> Iterator[Entry]:
