@@ -6,17 +6,30 @@ which its situation occurs: it tries one after the other.
 
 from __future__ import annotations
 
+import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
 from raft.testing import Result
+from tests.support import ROOT
 from tests.support.last_hits import last_hit_first, note_hit
 
 SEEDS_MAX = 1000
 """A search stops at its first hit, so a generous limit costs nothing. What occurs in one seed of a hundred is
 missed in one search of 23,000."""
+
+
+def seeds_of_this_release(count: int) -> range:
+    """Return up to 1,000 seeds that follow from the version: those of 0.12.0 begin at 1,200,000.
+
+    So each release tries new ones, and yet no test fails by chance. A development version has the same.
+    """
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+    major, minor, patch = map(int, version.split(".")[:3])
+    first = ((major * 100 + minor) * 100 + patch) * 1000
+    return range(first, first + count)
 
 
 def safe_runs(run: Callable[[int], Result]) -> Iterator[Result]:

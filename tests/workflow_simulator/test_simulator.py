@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.seeds import SEEDS_MAX
+from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 from tests.workflow_simulator import checks
 from tests.workflow_simulator.__main__ import main
 from tests.workflow_simulator.history import History, Record
@@ -17,8 +17,9 @@ from tests.workflow_simulator.simulation import simulate
 
 
 @pytest.mark.slow
-def test_no_seed_fails():
-    assert main(["--seeds", "0:100"]) == 0
+@pytest.mark.parametrize("seeds", [range(100), seeds_of_this_release(500)], ids=["fixed", "new"])
+def test_no_seed_fails(seeds):
+    assert main(["--seeds", f"{seeds.start}:{seeds.stop}"]) == 0
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ class Node(ReplicatedNode):
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         super().__init__(cluster, name)
+        self._slots = self.tools.admission._free
         self.awake = asyncio.Event()
         self.awake.set()
         self.freezes: asyncio.Future[None] | None = None
@@ -26,6 +27,20 @@ class Node(ReplicatedNode):
     @property
     def is_running(self) -> bool:
         return self.awake.is_set()
+
+    def still_held(self) -> dict[str, int]:
+        """Count what it holds for transactions, by the kind of resource (design/coordinator.md)."""
+        admission, executor = self.tools.admission, self.coordinator._executor
+        routes = admission._routes.values()
+        counts = {
+            "runners": len(executor._runners),
+            "slots of the process": self._slots - admission._free,
+            "slots of addresses": sum(each.limit.in_flight for each in admission._addresses.values()),
+            "slots of routes": sum(each.limit.in_flight for each in routes),
+            "places in wait queues": admission.waiting or sum(len(each.queue) for each in routes),
+            "timers": len(executor._timers) or len(executor._timers._taken),
+        }
+        return {kind: count for kind, count in counts.items() if count}
 
     def thaw(self) -> None:
         self.awake.set()

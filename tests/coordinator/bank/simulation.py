@@ -31,6 +31,10 @@ TRANSACTIONS = 20
 FAULTS_S = 60.0
 PEACE_S_MAX = 3600
 """A transaction that is not finished after this time is stuck. The backoff reaches five minutes."""
+RUN_S_MAX = 2 * PEACE_S_MAX
+"""Initiators retry forever, so a cluster that never answers them would otherwise never end the run."""
+LAST_CALLS_S = 10
+"""A call that an operator has skipped may still be in flight when its transaction has finished."""
 ANSWER_S_MAX = 8.0
 CONGESTION = 0.02
 AFTER_RESTORE_S = 5.0
@@ -62,6 +66,7 @@ class Simulation:
             self.cluster.congestion, self.network.is_disturbed = 0.0, False
             self.cluster.elect()
             await self._peace()
+            await asyncio.sleep(LAST_CALLS_S)
             problems = [problem async for problem in self._audit()]
         problems = problems or [f"after the restore, {problem}" for problem in await self._restore()]
         self.network.close()
@@ -283,6 +288,8 @@ class Simulation:
             state = node.coordinator.state()
             if state.unfinished or state.attention:
                 yield f"{node.name} still counts {state.unfinished} unfinished transactions"
+            elif held := node.still_held():
+                yield f"{node.name} has no transaction left, but still holds {held}"
             if wrong := indexes ^ {key for key in node.replica.items if key.startswith(INDEXES)}:
                 yield f"indexes of {node.name} are wrong: {sorted(wrong)}"
 
@@ -358,7 +365,9 @@ def simulate(seed: int) -> list[str]:
 
 
 async def _run(seed: int) -> list[str]:
-    return await Simulation(seed).run()
+    running = asyncio.create_task(Simulation(seed).run())
+    await asyncio.wait([running], timeout=RUN_S_MAX)
+    return running.result() if running.done() else [f"the run has not ended after {RUN_S_MAX} s"]
 
 
 class _Errors(logging.Handler):

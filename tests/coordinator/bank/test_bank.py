@@ -10,16 +10,17 @@ from coordinator import repairs, restore
 from coordinator.coordinator import Coordinator
 from coordinator.execution.runner import Runner
 from coordinator.models import saga
+from coordinator.participants import Slot
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import CallStatus, Effects
 from tests.coordinator.bank.cluster import Node
 from tests.coordinator.bank.simulation import simulate
-from tests.support.seeds import SEEDS_MAX
+from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 
 
 @pytest.mark.parametrize(
-    "seed", [1, 2, 3, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 9))]
+    "seed", [1, 2, 3, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in seeds_of_this_release(60))]
 )
 def test_a_seed(seed: int) -> None:
     """`python -m tests.coordinator.bank --seed N` replays a seed."""
@@ -80,6 +81,14 @@ def forget_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Coordinator, "_expect_redelivery", lambda *_: None)
 
 
+def keep_unused_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do not return the slot of a call that was never made."""
+    release = Slot.release
+    monkeypatch.setattr(
+        Slot, "release", lambda slot, answer=None, *rest: answer and release(slot, answer, *rest)
+    )
+
+
 def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
     """Let the store ignore the conditions on keys with this ending when a transaction is changed."""
     write = Node.write
@@ -105,6 +114,7 @@ def ignore(monkeypatch: pytest.MonkeyPatch, end: str) -> None:
         trust_every_rollback,
         take_skipped_for_done,
         forget_the_backup,
+        keep_unused_slots,
     ],
 )
 def test_a_planted_bug_is_found(plant, monkeypatch: pytest.MonkeyPatch) -> None:
