@@ -36,9 +36,14 @@ pytestmark = [pytest.mark.ours, pytest.mark.slow]
 HOUR_S = 3600
 CALLS = 30
 """How many must succeed before, during and after each trouble."""
-CASES = [*((name, "leader") for name in TROUBLES), ("damaged_log", "learner"), ("lost_machine", "learner")]
-"""A sick leader is the hardest case: it must make way, and then heal as a follower. A learner that has lost
-its data must return without a vote."""
+CASES = [
+    *((name, "leader") for name in TROUBLES),
+    *((name, "follower") for name in ("full_disk", "hung_sync", "damaged_log", "lost_machine")),
+    *((name, "learner") for name in ("damaged_log", "lost_machine")),
+]
+"""A sick leader is the hardest case: it must make way, and then heal as a follower. A sick follower causes
+no election, so the same leader must take it back. A learner that has lost its data must return without a
+vote."""
 
 
 class Caller:
@@ -74,7 +79,8 @@ async def cluster(make_cluster) -> AsyncIterator[TroubledCluster]:
 
 @pytest.mark.parametrize(("trouble", "role"), CASES)
 async def test_the_majority_goes_on_and_the_member_returns(cluster, trouble, role) -> None:
-    sick = await cluster.leader() if role == "leader" else LEARNER
+    leader = await cluster.leader()
+    sick = {"leader": leader, "follower": (leader + 1) % len(VOTERS), "learner": LEARNER}[role]
     majority = [index for index in VOTERS if index != sick]
     pids = [cluster.members[index].pid for index in majority]
     async with cluster.client(*majority, timeout_s=HANG_S) as client, asyncio.timeout(2 * HANG_S):
