@@ -2,13 +2,15 @@
 
 Queries bypass the log, and their content is the machine's business. They travel through a pipe, so they pass
 the same handshake as a snapshot, and only members get replies. The first frame is `OPENING`, and then each
-query has one reply.
+query has one reply. A query does not wait for the reply to the one before, so their number adds no round
+trips.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from raft.core.errors import RaftError
@@ -38,14 +40,17 @@ async def ask(
     transport: Transport, node_id: NodeId, queries: Sequence[bytes], timeout_s: float
 ) -> list[bytes]:
     """Return a member's replies to `queries`. Raises QueryFailed."""
-    replies = []
     try:
         async with asyncio.timeout(timeout_s), transport.open_pipe(node_id) as pipe:
             await pipe.send(OPENING)
             await _receive(pipe)
-            for query in queries:
-                await pipe.send(query)
-                replies.append(await _receive(pipe))
+            sending = asyncio.create_task(_send_all(pipe, queries))
+            try:
+                replies = [await _receive(pipe) for _ in queries]
+                await sending
+            finally:
+                sending.cancel()
+                await asyncio.wait([sending])
     except TimeoutError:
         raise QueryFailed(f"member {node_id:x} has not replied within {timeout_s:.3g} s") from None
     except PipeBroken as error:
@@ -53,6 +58,12 @@ async def ask(
             raise QueriesUnsupported(f"member {node_id:x} answers no queries") from error
         raise QueryFailed(f"member {node_id:x} has not replied: {error}") from error
     return replies
+
+
+async def _send_all(pipe: Pipe, queries: Sequence[bytes]) -> None:
+    with suppress(PipeBroken):  # `receive` reports that, with the other end's reason
+        for query in queries:
+            await pipe.send(query)
 
 
 async def _receive(pipe: Pipe) -> bytes:
