@@ -44,6 +44,9 @@ class Cluster:
         self.troubles = []
         """All faults so far."""
         self.health, self.counts = Health(self), Counter()
+        self.may_write = asyncio.Event()
+        """While it is not set, clients begin no new work."""
+        self.may_write.set()
         self.large_values = []
         """What clients have written into files of values, the newest last."""
 

@@ -1,6 +1,7 @@
 """The kinds of load. A seed has one, so that it does few things, and does them hard.
 
-A load names its clients, and the settings that it needs (settings.py). From a list, the seed chooses one.
+A load names its clients, and the settings that it needs (settings.py). From a list, the seed chooses one,
+also if the whole load is a list.
 """
 
 from __future__ import annotations
@@ -13,6 +14,14 @@ DISKS = ("slow_disk", "full_disk", "damaged_value")
 ALL_FAULTS = (*PROCESSES, *CUTS, *DISKS, "thin_links", "resets", "leader_move", "new_labels")
 THIN_BYTES_PER_S = 500_000
 HEALTHY_DISKS_S = (0.001, 0.005, 0.02)
+_ACKS = {"clients": ("acked writes",) * 3, "has_policy": True, "disks_s": HEALTHY_DISKS_S}
+_CLOSE_AND_HEALTHY = {
+    "delays_s": (0.0005,),
+    "bytes_per_s": math.inf,
+    "faults": (),
+    "is_degraded": False,
+    "has_minority_phase": False,
+}
 
 LOADS = {
     # No other write heals a lost wake-up. On short links, even waiting for a heartbeat takes too long.
@@ -59,7 +68,7 @@ LOADS = {
         "clients": ("deadlines",),
         "faults": (*CUTS, "slow_disk"),
         "is_degraded": False,  # a machine that is switched off answers nothing
-        "heartbeat_ms": 100,  # the default. With longer ticks, a member may answer after a short deadline
+        "heartbeat_ms": 100,  # longer ones may outlast a short deadline (docs/raft/consistency.md)
     },
     "damage": {
         "clients": ("damage", "large values"),
@@ -69,9 +78,14 @@ LOADS = {
         "is_degraded": False,
         "state_flush_bytes": 64 << 10,
     },
-    "acks": {"clients": ("acked writes",) * 3, "has_policy": True, "disks_s": HEALTHY_DISKS_S},
+    # A response that comes before a slow disk's sync shows only if the links are faster than that disk.
+    "acks": [_ACKS, _ACKS | _CLOSE_AND_HEALTHY],
     "retries": {"clients": ("writers", "late retries"), "faults": (*PROCESSES, "resets"), "rest_s": 0.3},
-    "watches": {"clients": ("writers", "watches"), "client_delays_s": [(), (0.0005,)], "rest_s": 0.3},
+    "watches": {
+        "clients": ("writers", "watches", "new watches"),
+        "client_delays_s": [(), (0.0005,)],
+        "rest_s": 0.3,
+    },
     "leases": {"clients": ("leases", "expiries", "bursts")},
     "locks": {"clients": ("locks", "long locks", "lock services")},
     "transactions": {"clients": [("sagas",), ("sagas", "messages"), ("two phases", "messages")]},

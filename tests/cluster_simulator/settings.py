@@ -44,6 +44,8 @@ class Settings(NamedTuple):
     """Whether one follower stays down, while the faults strike the other followers."""
     replaces: str = ""
     """What an operator replaces amid the faults: "disk", "machine" or nothing."""
+    heals_quietly: bool = False
+    """Whether clients stop before the faults end, so that no later write wakes what is still waiting."""
     has_minority_phase: bool = False
     clients: tuple[str, ...] = ()
     rest_s: float = 0.0
@@ -67,7 +69,8 @@ class Settings(NamedTuple):
 
 def draw_settings(random, load, **conditions):
     """`conditions` replace what the load says, in the same form."""
-    given = {"faults": ALL_FAULTS} | LOADS[load] | conditions
+    forms = LOADS[load]
+    given = {"faults": ALL_FAULTS} | (random.choice(forms) if isinstance(forms, list) else forms) | conditions
 
     def draw(name, *usual):
         options = given.pop(name, [*usual])
@@ -111,6 +114,7 @@ def draw_settings(random, load, **conditions):
         fault_interval_s=draw("fault_interval_s", 1, 1.5, 3),
         is_degraded=draw("is_degraded", *[False] * 5, True),
         replaces=draw("replaces", ""),
+        heals_quietly=draw("heals_quietly", False, False, True),
         has_minority_phase=draw("has_minority_phase", False, False, False, True),
         clients=draw("clients") + draw("extra_clients", (), (), (random.choice(EXTRA_CLIENTS),)),
         rest_s=draw("rest_s", 0.1, 0.3),

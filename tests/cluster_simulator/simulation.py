@@ -1,7 +1,8 @@
 """The run of one seed, in four phases:
 
 healthy    clients use a new cluster
-faults     they strike at random, while an operator may replace a disk or a machine
+faults     they strike at random, while an operator may replace a disk or a machine. In some seeds,
+           the clients stop before the faults end. What still waits must then end without a further write
 minority   in some seeds, only a majority is healed. It must serve every kind of call, however long the other
            faults last
 healed     all machines run, and clients go on for a while. The cluster must survive the same losses as at
@@ -69,7 +70,10 @@ async def _simulate(cluster):
         await asyncio.sleep(cluster.settings.faults_s)
         injecting.cancel()
     history.slow_down()
-    await _heal(cluster, cluster.machines, operating)
+    if cluster.settings.heals_quietly:
+        await _heal_quietly(cluster, operating, history, transactions)
+    else:
+        await _heal(cluster, cluster.machines, operating)
 
     if cluster.settings.has_minority_phase:
         world.note("phase: minority")
@@ -112,6 +116,19 @@ async def _heal(cluster, machines, *tasks):
     await until(
         lambda: all(each.machine not in machines for each in lasting(cluster)), "faults end", RECOVERY_S
     )
+
+
+async def _heal_quietly(cluster, operating, history, transactions):
+    """End all faults while no client begins anything, and wait until all that has begun has ended."""
+    cluster.world.note("the clients stop")
+    cluster.may_write.clear()
+    await asyncio.sleep(cluster.random.uniform(0, 2))
+    await _heal(cluster, cluster.machines, operating)
+    await history.wait_until_idle()
+    await transactions.wait_until_ended(await eventually(cluster.voters, "the voters are listed"))
+    cluster.counts["quiet heals"] += 1
+    cluster.world.note("the clients go on")
+    cluster.may_write.set()
 
 
 async def _leave_a_minority_sick(cluster):

@@ -28,6 +28,7 @@ def test_seeds_pass_with_every_fault_and_client():
         *("locks taken", "Locker: LockTimeout", "locks taken from the service", "elections won"),
         *("ack policy met: yes", "ack policy met: no", "timed reads at the leader", "calls denied"),
         *("timed calls", "calls that time out", "deadlines awaited"),
+        *("quiet heals", "previous values", "first events of watches from now"),
         *(f"{kind}: {status}" for kind in OPS for status in ("succeed", "failed")),
     )
 

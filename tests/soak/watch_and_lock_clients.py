@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from kvstore.client import (
     ClientError,
     Compare,
     HistoryCompacted,
+    KeyValue,
     Lock,
     OutcomeUnknown,
     PolicyUnmet,
@@ -107,7 +108,7 @@ class Watch:
 
     async def _read(self, client: Client, revisions: int) -> None:
         """Take the changes of so many revisions."""
-        async with aclosing(client.watch(self.key, self.end, start_revision=self.needed)) as events:
+        async with aclosing(self._events(client)) as events:
             async for event in events:
                 self._note(change_from(event))
                 if event.has_more:
@@ -118,6 +119,9 @@ class Watch:
                     break
                 if self._random.random() < self.rests:
                     await asyncio.sleep(self._random.uniform(0, 5))
+
+    def _events(self, client: Client) -> AsyncGenerator[WatchEvent, None]:
+        return client.watch(self.key, self.end, start_revision=self.needed)
 
     def _note(self, change: Change) -> None:
         self.changes.append(change)
@@ -131,6 +135,9 @@ class Worker:
 
     connect: Callable[[Sequence[str]], Client] = Client
     rest_s = PAUSE_S
+    timeout_s: float | None = CALL_S_MAX
+    options_share = 0.0
+    """The share of its calls that have an option, such as `prev_kv` or `limit`."""
     value_bytes = 600
     """Enough that the members shorten their small logs several times a minute, and then need snapshots."""
 
@@ -149,7 +156,13 @@ class Worker:
                 except (ClientError, grpc.aio.AioRpcError) as error:
                     self.on_error(error, began_s)
                     await asyncio.sleep(AFTER_ERROR_S)
-                await asyncio.sleep(self.rest_s)
+                await self.rest()
+
+    async def rest(self) -> None:
+        await asyncio.sleep(self.rest_s)
+
+    def draws_option(self) -> bool:
+        return self.random.random() < self.options_share
 
     def on_error(self, error: ClientError | grpc.aio.AioRpcError, began_s: float) -> None:
         """Note that the work that began at `began_s` has failed."""
@@ -168,9 +181,12 @@ class Worker:
         newest = self.told.revision
         try:
             if compare is None and len(keys) == 1:
-                done: Any = await client.put(keys[0], value, timeout_s=CALL_S_MAX)
+                prev_kv = self.draws_option()
+                done: Any = await client.put(keys[0], value, prev_kv=prev_kv, timeout_s=self.timeout_s)
+                if prev_kv:
+                    self.note_previous(done.header.revision, keys[0], done.prev_kv)
             else:
-                done = await client.txn(txn.when(compare) if compare else txn, timeout_s=CALL_S_MAX)
+                done = await client.txn(txn.when(compare) if compare else txn, timeout_s=self.timeout_s)
         except OutcomeUnknown:
             self.told.counts["writes of unknown outcome"] += 1
             raise
@@ -194,6 +210,11 @@ class Worker:
             self.told.refused.add(value)
         return has_written
 
+    def note_previous(self, revision: int, key: bytes, previous: KeyValue | None) -> None:
+        """Note what the write with this revision has replaced."""
+        self.told.reads.append(Read(revision - 1, key, previous.value if previous else None))
+        self.told.counts["previous values"] += 1
+
 
 class Writer(Worker):
     async def work(self, client: Client) -> None:
@@ -202,22 +223,27 @@ class Writer(Worker):
         if dice < 0.6:
             await self.write(client, *((key, other) if dice < 0.2 else (key,)))
         elif dice < 0.8:
-            done = await client.delete(key, timeout_s=CALL_S_MAX)
+            prev_kv = self.draws_option()
+            done = await client.delete(key, prev_kv=prev_kv, timeout_s=self.timeout_s)
+            if prev_kv and done.deleted:
+                self.note_previous(done.header.revision, key, next(iter(done.prev_kvs), None))
             self.told.answered(done.header.revision)
         else:
             await self.read(client, *((key, b"") if dice < 0.9 else sorted((key, other))))
 
     async def read(self, client: Client, key: bytes, end: bytes) -> None:
         """Read a key or a range, and note the value or the absence of each key in it."""
-        newest = self.told.revision
-        found = await client.range(key, end, timeout_s=CALL_S_MAX)
+        newest, limit = self.told.revision, self.random.randint(1, 5) if self.draws_option() else 0
+        found = await client.range(key, end, limit=limit, timeout_s=self.timeout_s)
         revision = found.header.revision
         if revision < newest:
             self.told.problems.append(f"a read saw revision {revision} after {newest} was acknowledged")
         self.told.answered(revision)
         asked = [each for each in DATA_KEYS if each == key or key < each < end]
         values, keys = {kv.key: kv.value for kv in found.kvs}, [kv.key for kv in found.kvs]
-        if keys != [each for each in asked if each in values]:
+        if found.more and len(keys) == limit:
+            asked = [each for each in asked if each <= keys[-1]]
+        if keys != [each for each in asked if each in values] or 0 < limit < len(keys):
             self.told.problems.append(f"a read from {key!r} to {end!r} returned the keys {keys}")
         self.told.reads += (Read(revision, each, values.get(each)) for each in asked)
         self.told.counts["range reads" if end else "gets"] += 1
@@ -228,7 +254,7 @@ class Tenant(Worker):
 
     async def grant(self, client: Client, ttl_s: int) -> int:
         sent_s = _now_s()
-        lease = await client.lease_grant(ttl_s, timeout_s=CALL_S_MAX)
+        lease = await client.lease_grant(ttl_s, timeout_s=self.timeout_s)
         self.told.lives_until_s[lease] = sent_s + ttl_s
         self.told.counts["leases"] += 1
         return lease
@@ -236,7 +262,7 @@ class Tenant(Worker):
     async def renew(self, client: Client, lease: int) -> bool:
         """Return whether the lease was still there."""
         sent_s = _now_s()
-        left_s = await client.lease_keep_alive(lease, timeout_s=CALL_S_MAX)
+        left_s = await client.lease_keep_alive(lease, timeout_s=self.timeout_s)
         if left_s:
             self.told.lives_until_s[lease] = sent_s + left_s
             self.told.counts["renewals"] += 1
@@ -261,7 +287,7 @@ class Holder(Tenant):
         lease = await self.grant(client, ttl_s)
         keys = [LEASED + b"%d/%x" % (number, lease) for number in range(self.random.randrange(1, 5))]
         try:
-            await client.txn(Txn().then(*(Put(key, lease=lease) for key in keys)), timeout_s=CALL_S_MAX)
+            await client.txn(Txn().then(*(Put(key, lease=lease) for key in keys)), timeout_s=self.timeout_s)
         except RequestRefused as error:
             if "lease not found" in str(error):
                 self.is_gone(lease)
@@ -272,7 +298,7 @@ class Holder(Tenant):
                 return
         if self.random.random() < 0.3:
             self.give_up(lease)
-            await client.lease_revoke(lease, timeout_s=CALL_S_MAX)
+            await client.lease_revoke(lease, timeout_s=self.timeout_s)
 
     def pause_s(self, ttl_s: int) -> float:
         """Return how long to wait before the next renewal. That may be too long."""
@@ -284,7 +310,7 @@ class Guard(Tenant):
 
     locks, elections = LOCKS, ELECTIONS
 
-    def patience_s(self) -> float:
+    def patience_s(self) -> float | None:
         """Return how long to wait for a lock. By default that is as good as for ever."""
         return 600.0
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 from kvstore.client import ClientError, Put, Txn, prefix_range
 from kvstore.mvcc.stubs import LARGE_BYTES_MIN
-from tests.cluster_simulator.clients.workers import WORKERS, Guest
+from tests.cluster_simulator.clients.workers import WORKERS, Guest, draw_watch_options
 from tests.cluster_simulator.cluster import RECOVERY_S, eventually
 from tests.cluster_simulator.world.loop import until
 from tests.soak.watch_and_lock_clients import Watch
@@ -21,7 +21,22 @@ from tests.soak.watch_and_lock_judge import DATA, LEASED, Judge, Told, compare
 ALL = b"\0"
 
 
-class _SteadyWatch(Watch):
+class _WatchWithOptions(Watch):
+    """Draws its options whenever it begins, and compares each previous value with the change before."""
+
+    async def _events(self, client):
+        options, last = draw_watch_options(self._random), {}
+        events = client.watch(self.key, self.end, start_revision=self.needed, **options)
+        async with aclosing(events):
+            async for event in events:
+                if event.kind in ("PUT", "DELETE"):
+                    before, last[event.kv.key] = last.get(event.kv.key), event.kv
+                    if before and event.prev_kv:
+                        assert event.prev_kv == before, f"{event} follows {before}"
+                    yield event
+
+
+class _SteadyWatch(_WatchWithOptions):
     """Stays at its member, through restarts and snapshots."""
 
     stays = (sys.maxsize,)
@@ -42,7 +57,7 @@ class _Witness(_SteadyWatch):
                 await super()._read(client, revisions)
 
 
-class _RestlessWatch(Watch):
+class _RestlessWatch(_WatchWithOptions):
     """Leaves often, and comes back late: often enough that a compaction overtakes it."""
 
     stays = (1, 3, 10, 30)
@@ -104,6 +119,7 @@ class History:
         async with self._cluster.client() as client:
             while True:
                 await asyncio.sleep(random.uniform(0.2, 3))
+                await self._cluster.may_write.wait()
                 revision = self._watches[0].needed - 1 - random.choice((0, random.randrange(20)))
                 with suppress(ClientError):  # an earlier one went further, or nobody leads
                     await client.compact(revision)
@@ -112,6 +128,16 @@ class History:
     def slow_down(self):
         for worker in self._workers:
             worker.rest_s = worker.random.uniform(0.5, 1.5)
+
+    async def wait_until_idle(self):
+        """Wait until all calls have ended and all watches have every event, without another write."""
+        (witness, *others), voters = self._watches, self._cluster.health.voters
+        unserved = [watch for machine, watch in self._steady_watches.items() if machine not in voters]
+        await until(lambda: all(each.is_resting for each in self._workers), "waiting calls end", RECOVERY_S)
+        await until(lambda: witness.needed > self._told.revision, "the witness catches up", RECOVERY_S)
+        for watch in (each for each in others if each not in unserved):
+            last = max((each.revision for each in witness.changes if watch.concerns(each)), default=0)
+            await until(lambda watch=watch, last=last: watch.needed > last, "watches catch up", RECOVERY_S)
 
     def stop(self):
         self._is_stopping = True

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 from kvstore.client import ClientError, Compare, Permission, PermissionDenied, Put, Range, Txn
 from tests.cluster_simulator.clients.plain_calls import log_in
 from tests.cluster_simulator.health import ANY_MEMBER
+from tests.cluster_simulator.world.loop import now_s
 from tests.soak import watch_and_lock_clients as soak
 from tests.soak.watch_and_lock_judge import DATA, ELECTIONS, LOCKS
 from tests.support.kvstore.auth import PASSWORD
@@ -23,6 +24,7 @@ class _Simulated(soak.Worker):
     stays = False
     """Whether it uses only one member, from that member's zone. Its `number` says which."""
     value_sizes = (600, 600, 2000, 5000)
+    is_resting = False
 
     def __init__(self, cluster, told, number):
         machine = cluster.machines[min(number, cluster.settings.voters - 1)] if self.stays else None
@@ -30,6 +32,14 @@ class _Simulated(soak.Worker):
         self.cluster, self.machine, self.connect = cluster, machine, cluster.client
         self.rest_s = self.random.uniform(0.5, 1.5) * cluster.settings.rest_s
         self.value_bytes = self.random.choice(self.value_sizes)
+        self.timeout_s = self.random.choice((None, soak.CALL_S_MAX))
+        self.options_share = self.random.choice((0, 0, 0.5))
+
+    async def rest(self):
+        self.is_resting = True
+        await super().rest()
+        await self.cluster.may_write.wait()
+        self.is_resting = False
 
     def on_error(self, error, began_s):
         super().on_error(error, began_s)
@@ -43,7 +53,7 @@ class _Simulated(soak.Worker):
         return self.machine or ANY_MEMBER
 
     def patience_s(self):
-        return self.random.uniform(0.5, 4) if self.random.random() < 0.6 else super().patience_s()
+        return self.random.uniform(0.5, 4) if self.random.random() < 0.6 else None
 
 
 class Writer(_Simulated, soak.Writer):
@@ -87,6 +97,55 @@ class LargeValues(LocalWriter):
         return ANY_MEMBER  # which may have the only intact copy
 
 
+class Newcomer(_Simulated):
+    """Watches a new key without a start revision, and only later writes it, maybe while the watch is down."""
+
+    stays = True
+    expected = "^HistoryCompacted"
+    STEP_S = 0.5
+    """The timeout of each step by which a watch begins. After four times that, it has begun or failed."""
+
+    async def work(self, client):
+        key, options = b"new/%x" % self.random.getrandbits(32), draw_watch_options(self.random)
+        async with (
+            self.connect(self.endpoints, connect_timeout_s=self.STEP_S) as watcher,
+            aclosing(watcher.watch(key, timeout_s=self.STEP_S, **options)) as events,
+            self.connect() as writer,
+        ):
+            first = asyncio.create_task(_first_put(events))
+            try:
+                await asyncio.wait([first], timeout=4 * self.STEP_S + self.random.uniform(0, 2))
+                if not first.done():
+                    revision = (await writer.put(key)).header.revision
+                    await self._wait_for(first, f"a watch from now has missed revision {revision}")
+                event = await first
+                assert event.revision == revision, f"{key} was written at {revision}, but a watch got {event}"
+                self.told.counts["first events of watches from now"] += 1
+            finally:
+                first.cancel()
+                await asyncio.gather(first, return_exceptions=True)
+
+    async def _wait_for(self, task, failure):
+        while not task.done():
+            began_s = now_s()
+            await asyncio.wait([task], timeout=5)
+            if not task.done():
+                self.cluster.health.judge(failure, began_s, [self.machine])
+
+    def needs(self):
+        return ANY_MEMBER
+
+
+def draw_watch_options(random):
+    return {name: True for name in ("prev_kv", "tell_stale") if random.random() < 0.3}
+
+
+async def _first_put(events):
+    async for event in events:
+        if event.kind == "PUT":
+            return event
+
+
 class Holder(_Simulated, soak.Holder):
     """Often renews its lease when a leader is just about to end it."""
 
@@ -120,7 +179,8 @@ class Candidate(_Simulated, soak.Candidate):
         await super().work(client)
 
     def patience_s(self):
-        return 1 + super().patience_s()  # also the deadline of its write, which may first change the members
+        # It is also the deadline of its write, which may first change the members.
+        return 1 + (super().patience_s() or soak.Guard.patience_s(self))
 
     async def wait_for_turn(self, rpc, *arguments):
         rpc.token = await log_in(self.cluster, rpc.endpoint)
@@ -186,6 +246,7 @@ WORKERS = {
     "writer": (Writer,),
     "writers": (LocalWriter,) * 3 + (Writer,),
     "readers": (KeyWriter, *[KeyReader] * 9),  # most are at the last voter
+    "new watches": (Newcomer,) * 3,
     "large values": (LargeValues,) * 3,
     "leases": (Holder,) * 3,
     "locks": (Locker,) * 3,

@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from kvstore.client import Client, HistoryCompacted, Put, RequestRefused, SyncClient, Txn, Unavailable
+from kvstore.client import Client, HistoryCompacted, Put, RequestRefused, SyncClient, Txn, Unavailable, watch
 from kvstore.watch.hub import WatchHub
 from tests.support.cluster.cluster import HANG_S
 from tests.support.endpoints import refusing_endpoint
@@ -53,6 +53,30 @@ async def test_changes_without_a_connection_come_later(etcd: str, key: str) -> N
             seen.append(await anext(events))
     revisions = [event.revision for event in seen]
     assert revisions == list(range(revisions[0], revision + 2))
+
+
+async def test_a_watch_from_now_misses_nothing_if_it_breaks_before_its_first_event(
+    etcd: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun = asyncio.Event()
+    monkeypatch.setattr(watch, "raise_if_canceled", lambda _: has_begun.set())  # it sees each response
+    async with (
+        Relay(int(etcd.rpartition(":")[2])) as relay,
+        Client(etcd) as writer,
+        Client(f"127.0.0.1:{relay.port}") as client,
+        aclosing(client.watch(key)) as events,
+        asyncio.timeout(HANG_S),
+    ):
+        first = asyncio.create_task(anext(events))
+        await has_begun.wait()
+        relay.close()
+        relay.tear()
+        has_begun.clear()
+        await writer.put(key, "while it is down")
+        await relay.listen()
+        await has_begun.wait()
+        await writer.put(key, "afterwards")
+        assert (await first).kv.value == b"while it is down"
 
 
 async def test_what_an_event_tells(etcd: str, key: str) -> None:
