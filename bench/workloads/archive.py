@@ -174,7 +174,7 @@ def _restore(directory: Path, acknowledged: dict[int, float]) -> Report:
         "replay_s": replaying[-1][0] - replaying[0][0],
         "replay_cpu_s": replaying[-1][1] - replaying[0][1],
         "save_s": time.monotonic() - began_s,
-        "base_mib": Path(survey.plan.moment.base.path).stat().st_size / 2**20,
+        "base_mib": survey.plan.moment.base.size_bytes() / 2**20,
     }
 
 

@@ -76,6 +76,10 @@ class File(NamedTuple):
     def path(self) -> str:
         return os.path.join(self.directory, self.name)
 
+    def size_bytes(self) -> int:
+        with self._open() as file:
+            return file.seek(0, os.SEEK_END)
+
     def header(self) -> ArchiveHeader | None:
         """Return None for an open segment that has no header yet."""
         with closing(self.payloads()) as payloads:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import islice
@@ -56,12 +55,12 @@ def save(
                 target.write(piece)
                 on_progress("saving", min(target.tell() / size_bytes, 1.0))
 
-        size_bytes = os.path.getsize(moment.base.path) + store.written_bytes  # an estimate
+        size_bytes = moment.base.size_bytes() + store.written_bytes  # an estimate
         asyncio.run(write())
 
 
 def _load(store: Store, base: File, index: int, on_progress: OnProgress) -> None:
-    sink, size_bytes, read_bytes = store.begin_restore(), os.path.getsize(base.path), 0
+    sink, size_bytes, read_bytes = store.begin_restore(), base.size_bytes(), 0
     try:
         for chunk in islice(base.payloads(), 1, None):
             sink.write(chunk)

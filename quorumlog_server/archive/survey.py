@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 from kvstore.pb.archive_pb2 import ArchiveHeader, ArchiveRecord
@@ -87,11 +87,13 @@ class Survey:
         self._base: File | None = None
         """The base that leads to `_index`."""
         self._index = self._segment = 0
+        total = len(self.files)
         for done, file in enumerate(self.files):
             try:
                 with suppress(FileNotFoundError):  # it was old, and the archiver has just deleted it
-                    for _ in self._read(file):
-                        on_progress("verifying", done / len(self.files))
+                    size_bytes = file.size_bytes()
+                    for read_bytes in accumulate(self._read(file)):
+                        on_progress("verifying", (done + read_bytes / max(size_bytes, read_bytes)) / total)
             except FileDamaged as error:
                 self.damage.append(str(error))
                 self.ends_in_gap |= file.kind != BASE
@@ -103,7 +105,8 @@ class Survey:
         if self._target == NEWEST and self.spans and not self.ends_in_gap:
             self.plan = Plan(self.spans[-1].last, through)
 
-    def _read(self, file: File) -> Iterator[None]:
+    def _read(self, file: File) -> Iterator[int]:
+        """Read one file, and yield the size of each payload."""
         if file.kind != BASE:
             if self._segment and file.number != self._segment + 1:
                 self.damage.append(f"the segments between {self._segment} and {file.number} are missing")
@@ -114,7 +117,7 @@ class Survey:
         if header.origin.cluster_id != self.cluster_id:
             raise FileDamaged(file, 0, f"it belongs to another cluster, {header.origin.cluster_id:x}")
         if file.kind == BASE:
-            yield from (None for _ in file.payloads())
+            yield from map(len, file.payloads())
             self._bases.append(Moment(header.index, header.revision, header.time_ms, file))
             self.ends_in_gap = False
             return
@@ -123,7 +126,7 @@ class Survey:
             self._leave_log(before=header.index)
         for payload in islice(file.payloads(), 1, None):
             self._add_record(ArchiveRecord.FromString(payload))
-            yield
+            yield len(payload)
 
     def _leave_log(self, before: int) -> None:
         """Add the bases before this index, which the log never reaches. Each is a span of one moment."""

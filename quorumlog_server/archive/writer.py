@@ -74,24 +74,30 @@ class Writer:
             os.unlink(found.pop().path)
         self.number = found[-1].number if found else 0
         for file in reversed(found):
-            if (header := intact_header(file)) is not None:
-                self.origin = header.origin
-                if file.kind != files.BASE:
-                    return self._recover_segment(file, header)
+            if (header := intact_header(file)) is None:
+                continue
+            self.origin = self.origin or header.origin
+            if file.kind != files.BASE:
+                index = self._recover_segment(file, header.index)
+                self.index = index if self.index is None else self.index
+            if self.last_command is not None:  # the segments of an idle cluster have none
+                return
 
-    def _recover_segment(self, file: File, header: ArchiveHeader) -> None:
-        self.index, size_bytes = header.index, len(files.MAGIC)
+    def _recover_segment(self, file: File, index: int) -> int:
+        """Read a segment that follows `index`, finish it if it is open, and return its last index."""
+        size_bytes = len(files.MAGIC)
         try:
             for position, payload in enumerate(file.payloads()):
                 size_bytes += files.HEAD_BYTES + len(payload)
                 if position:
-                    self._advance(ArchiveRecord.FromString(payload))
+                    index = self._advance(ArchiveRecord.FromString(payload))
         except FileDamaged as error:
-            logger.warning("%s. The commands from there on are fetched again", error)
+            logger.warning("%s", error)
         if file.kind == files.OPEN_SEGMENT:
             os.truncate(file.path, size_bytes)
             self._file = open(file.path, "ab", buffering=0)  # noqa: SIM115
             self.finish_segment()
+        return index
 
     def append(self, origin: ArchiveOrigin, record: ArchiveRecord, *, after: int) -> None:
         """Durably append the commands that follow the index `after`."""
@@ -111,12 +117,13 @@ class Writer:
         self._write(data)
         if after != self.index:
             self.last_command = None
-        self._advance(record)
+        self.index = self._advance(record)
 
-    def _advance(self, record: ArchiveRecord) -> None:
-        self.index = record.index
+    def _advance(self, record: ArchiveRecord) -> int:
+        """Remember the last command, and return the index of `record`."""
         if record.commands:
             self.last_command = record.commands[-1]
+        return record.index
 
     def _write(self, data: bytes) -> None:
         assert self._file is not None

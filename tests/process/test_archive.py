@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
 import resource
 import time
+from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
@@ -14,10 +16,10 @@ import pytest
 
 from kvstore.client import Client, ClientError
 from quorumlog_server.archive.survey import Survey, Target
-from tests.coordinator.bank import ledger
+from tests.coordinator.bank import audit, ledger
 from tests.process.backups import QUORUMLOG, restore, snapshot
 from tests.server.archive.archives import hash_of
-from tests.soak.bank import Bank, Load
+from tests.soak.bank import INITIATORS, Bank, Load, exported
 from tests.soak.bank_service import SQLITE
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster import links
@@ -135,6 +137,33 @@ async def draw_moments(directory: Path, client: Client, chance: random.Random) -
     return moments
 
 
+async def resume_and_audit(cluster: Coordinators, load: Load, banks: list[Bank]) -> None:
+    """Each transaction must end with exactly its effects, unless it needs attention."""
+    coordinator, excused = ("--coordinator", ",".join(cluster.urls)), set()
+    await quorumlog("tx", "resume", "--yes", *coordinator)
+
+    async def is_settled():
+        listed = json.loads(await quorumlog("tx", "list", "--attention", "-o", "json", *coordinator))
+        excused.update(each["gid"] for each in listed["transactions"])
+        outcomes = await exported(cluster.urls[0])
+        is_open = any(outcomes[gid].status not in ("succeed", "failed") for gid in outcomes.keys() - excused)
+        return not (is_open or any(bank.left() for bank in banks)) and outcomes
+
+    outcomes = await wait_until(is_settled, "all transactions are finished or need attention", 300, poll_s=2)
+    with ExitStack() as stack:
+        databases = [stack.enter_context(closing(bank.connect())) for bank in banks]
+        effects, missing = sum(map(ledger.effects, databases), Counter()), ledger.missing(databases)
+    # Messages of the outbox need no coordinator. A request that was still on its way may be in no archive.
+    orders = {gid: order for gid, order in load.orders.items() if re.fullmatch(r"t\d{6}", gid)}
+    unknown = {gid for gid, order in orders.items() if gid not in outcomes and not order.promised}
+    excused |= unknown & {effect.gid for effect in effects}
+    assert len(excused) <= 2 * INITIATORS < len(orders)
+    # Resuming counts a saga's remaining calls as lost attempts, which its timeline does not show.
+    outcomes = {gid: audit.Report(each.type, each.status, 0, {}, []) for gid, each in outcomes.items()}
+    assert not list(audit.check({gid: orders[gid] for gid in orders.keys() - excused}, outcomes, effects))
+    assert excused or not missing
+
+
 @pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "tls, authentication, ack policy"])
 async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, is_secure):
     chance, cluster = random.Random(1), await started(make_cluster(SecureCoordinators))
@@ -178,20 +207,17 @@ async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, i
         assert await asyncio.to_thread(follower.process.wait, HANG_S) == 1
         assert "is the archive of another cluster" in follower.log.read_text()
 
-        coordinator = ("--coordinator", ",".join(cluster.urls))
         banks[0].start()
-        await quorumlog("tx", "resume", "--yes", *coordinator)
+        await resume_and_audit(cluster, load, banks)
 
-        async def is_settled():
-            with ExitStack() as opened:
-                missing = ledger.missing([opened.enter_context(closing(bank.connect())) for bank in banks])
-            attention = json.loads(await quorumlog("tx", "list", "--attention", "-o", "json", *coordinator))
-            print("missing", missing, attention, await cluster.unfinished())
-            if attention["transactions"]:
-                return await cluster.unfinished() <= len(attention["transactions"])
-            return not (await cluster.unfinished() or any(bank.left() for bank in banks) or missing)
-
-        await wait_until(is_settled, "the sums are right, or transactions need attention", 300, poll_s=2)
+    (tmp_path / "restored").mkdir()
+    with closing(Follower(cluster, tmp_path / "restored", *flags)) as follower:
+        async with Client(cluster.endpoints, timeout_s=HANG_S, **cluster.login) as client:
+            await follower.has(1)
+            await follower.has(revision := await put(client))
+            hashed = await client.hash_kv(client.endpoints[0], revision=revision)
+        await snapshot("save", file, "--force", "--from", follower.directory, "--revision", revision)
+    assert await asyncio.to_thread(hash_of, file.read_bytes()) == (revision, hashed.hash)
 
 
 async def test_a_member_that_is_cut_off_is_no_proof_of_life(make_cluster, tmp_path):

@@ -378,7 +378,7 @@ class Faults:
         process.send_signal(signal.SIGCONT)
 
 
-async def _outcomes(coordinator: str) -> dict[str, Report]:
+async def exported(coordinator: str) -> dict[str, Report]:
     """Return all transactions that a node exports."""
     outcomes = {}
     async with aiohttp.request("GET", f"{coordinator}/v1/export", read_bufsize=4 * MB) as response:
@@ -486,7 +486,7 @@ async def soak(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]
         finished_s = await cluster.finish(FINISH_S_MAX)
         for bank in banks:
             await _wait_for_end(bank)
-        problems = list(_audit(load.orders, await _outcomes(cluster.urls[seed % len(cluster.urls)]), banks))
+        problems = list(_audit(load.orders, await exported(cluster.urls[seed % len(cluster.urls)]), banks))
         for problem in problems[:PROBLEMS_SHOWN]:
             say(problem)
         assert not problems, f"{len(problems)} things are wrong after seed {seed}"

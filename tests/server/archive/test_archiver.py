@@ -177,10 +177,11 @@ async def test_a_base_is_usable_although_the_log_is_compacted_meanwhile(client, 
     await assert_restores(client, directory, await writing)
 
 
-async def test_a_restart_replaces_a_damaged_base(client, directory):
+@pytest.mark.parametrize("pattern", ["*.qbase", "*.qlog"])
+async def test_a_restart_makes_up_for_a_damaged_file(client, directory, pattern):
     async with following(client, directory):
         pass
-    flip(next(directory.glob("*.qbase")), -20)
+    flip(next(directory.glob(pattern)), -20)
     async with following(client, directory):
         pass
     await assert_restores(client, directory)

@@ -13,9 +13,11 @@ import pytest
 from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import encode_batch, encode_txn
 from kvstore.commands import CommandKind, encode_command
+from kvstore.mvcc import deletes
 from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.archive_pb2 import ArchiveHeader
 from kvstore.pb.command_pb2 import LeaseCommand
+from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from kvstore.snapshots.progress import no_progress
 from quorumlog_cli.main import main
 from quorumlog_server.archive import files
@@ -82,6 +84,22 @@ def test_a_retry_of_a_write_from_before_the_base_is_not_applied_again(archive):
     archive.base(101)
     archive.poll(102, in_sessions([tag(1)], put("once")))
     assert hash_of(saved(archive.directory)) == expected(archive, 3)
+
+
+def test_compactions_and_large_deletes_are_replayed(archive, monkeypatch):
+    monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 3)
+    delete = DeleteRangeRequest(key=b"k", range_end=b"l").SerializeToString()
+
+    def round_of_writes():
+        archive.apply(*(put(f"k{n}") for n in range(9)), encode_command(CommandKind.DELETE_RANGE, delete))
+        compaction = CompactionRequest(revision=archive.store.revision - 3).SerializeToString()
+        archive.apply(encode_command(CommandKind.COMPACT, compaction))
+
+    round_of_writes()
+    archive.base(101)  # with the background work of both undone
+    round_of_writes()
+    archive.poll(102, put("k1"))
+    assert hash_of(saved(archive.directory)) == expected(archive, 23)
 
 
 def test_a_time_gets_no_later_write(archive):
@@ -210,6 +228,13 @@ def test_the_writer_resumes_after_a_tail_that_is_torn_anywhere(archive, tmp_path
         assert before.plan.through == after.plan.through == writer.index
         indexes.append(writer.index)
     assert indexes == sorted(indexes) and set(indexes) == {1, 2, 3}
+
+
+def test_the_last_command_is_found_behind_idle_segments(archive):
+    archive.poll(101, put("a"))
+    archive.base(102)
+    archive.writer.recover()
+    assert (archive.writer.index, archive.writer.last_command.data) == (2, put("a"))
 
 
 def test_a_stale_copy_of_an_open_segment_is_ignored(archive):
