@@ -224,8 +224,10 @@ class Archiver:
         """Download a base from the first member that delivers one. Raises ClientError, OSError."""
         *others, last = self._client.endpoints
         for endpoint in others:
-            with suppress(ClientError):
+            try:
                 return await self._download_base(endpoint)
+            except ClientError as error:
+                logger.warning("no base from %s, so the next member is asked: %s", endpoint, error)
         return await self._download_base(last)
 
     async def _download_base(self, endpoint: str) -> File:
