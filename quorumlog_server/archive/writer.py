@@ -68,36 +68,38 @@ class Writer:
     def recover(self) -> None:
         """Find the end of the archive, and finish a segment that was left open."""
         self.close()
-        self.index = self.last_command = None
         found = list_files(self._directory)
         if found and found[-1].kind == files.OPEN_SEGMENT and intact_header(found[-1]) is None:
             os.unlink(found.pop().path)
         self.number = found[-1].number if found else 0
+        self.index = self.last_command = None
         for file in reversed(found):
             if (header := intact_header(file)) is None:
                 continue
             self.origin = self.origin or header.origin
             if file.kind != files.BASE:
-                index = self._recover_segment(file, header.index)
+                index, self.last_command = self._recover_segment(file, header.index)
                 self.index = index if self.index is None else self.index
-            if self.last_command is not None:  # the segments of an idle cluster have none
-                return
+                if self.last_command is not None:  # the segments of an idle cluster have none
+                    return
 
-    def _recover_segment(self, file: File, index: int) -> int:
-        """Read a segment that follows `index`, finish it if it is open, and return its last index."""
-        size_bytes = len(files.MAGIC)
+    def _recover_segment(self, file: File, index: int) -> tuple[int, ArchivedCommand | None]:
+        """Read a segment that follows `index`, and finish it if it is open. Return its last intact index and
+        command."""
+        size_bytes, command = len(files.MAGIC), None
         try:
             for position, payload in enumerate(file.payloads()):
                 size_bytes += files.HEAD_BYTES + len(payload)
                 if position:
-                    index = self._advance(ArchiveRecord.FromString(payload))
+                    record = ArchiveRecord.FromString(payload)
+                    index, command = record.index, record.commands[-1] if record.commands else command
         except FileDamaged as error:
             logger.warning("%s", error)
         if file.kind == files.OPEN_SEGMENT:
             os.truncate(file.path, size_bytes)
             self._file = open(file.path, "ab", buffering=0)  # noqa: SIM115
             self.finish_segment()
-        return index
+        return index, command
 
     def append(self, origin: ArchiveOrigin, record: ArchiveRecord, *, after: int) -> None:
         """Durably append the commands that follow the index `after`."""
@@ -115,15 +117,9 @@ class Writer:
             sync_path(self._directory)
             self.number, self.origin, self._opened_s = self.number + 1, origin, time.monotonic()
         self._write(data)
-        if after != self.index:
-            self.last_command = None
-        self.index = self._advance(record)
-
-    def _advance(self, record: ArchiveRecord) -> int:
-        """Remember the last command, and return the index of `record`."""
-        if record.commands:
-            self.last_command = record.commands[-1]
-        return record.index
+        if record.commands or after != self.index:
+            self.last_command = record.commands[-1] if record.commands else None
+        self.index = record.index
 
     def _write(self, data: bytes) -> None:
         assert self._file is not None
