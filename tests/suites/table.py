@@ -112,7 +112,14 @@ SUITES: Final = {
     "install": Suite(
         tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
         sources="deploy/ tools/",
-        needs="fault-tools promtool kubernetes minimal-debian",
+        needs="fault-tools promtool kubernetes minimal-debian python-3.15",
+        distribution="loadfile",
+    ),
+    "arm64": Suite(
+        tests="arm64/",
+        sources="""ngrpc/ raft/_file_writer.pyx raft/_frames.pyx raft/_log_batch.pyx raft/storage/
+            kvstore/accelerated/ kvstore/storage/""",
+        needs="arm64",
         distribution="loadfile",
     ),
     "mutations": mutations(tests="raft/testing/ raft_simulator/ explorer/", sources="raft/testing/"),
