@@ -25,29 +25,38 @@ can_make_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
 
 source "$top/tools/build-tools.sh"
 
+# The minor versions of Python 3 that will do. Every dependency has wheels up to $newest_with_wheels.
+oldest=11 newest_with_wheels=14 newest=15
+! is_macos || oldest=12 newest=14 # plyvel has no wheels for macOS, and plyvel-next only for these
+
+# is_python PROGRAM CONDITION : whether it is a Python 3 whose `minor` and `sys` meet the condition.
+is_python() { "$1" -c "import sys; major, minor = sys.version_info[:2]; sys.exit(not (major == 3 and $2))" 2>/dev/null; }
+is_supported() { is_python "$1" "$oldest <= minor <= $newest"; }
+has_wheels() { is_python "$1" "$oldest <= minor <= $newest_with_wheels and 't' not in sys.abiflags"; } # t: no GIL
+
 # Prints the interpreters that would do for a new .venv, the best first. That is the user's python3, except
-# for pyenv's, which is a quarter slower than the system's: distributions optimize theirs.
+# for pyenv's, which is a quarter slower than the system's: distributions optimize theirs. Those for which pip
+# must compile dependencies come last.
 pythons() {
-    local candidate oldest=11
-    ! is_macos || oldest=12 # plyvel has no wheels for macOS, and plyvel-next none for Python 3.11
+    local candidate is_suitable
     if [[ -n ${PYTHON:-} ]]; then
         set -- "$PYTHON"
     else
-        set -- {/usr/bin/,}python3.{12,11,13,14} python3
+        set -- {/usr/bin/,}python3.{12,11,13,14,15} python3
         [[ $(command -v python3) == */shims/* ]] || set -- python3 "$@"
     fi
-    for candidate in "$@"; do
-        if "$candidate" -c "import sys; sys.exit(not (3, $oldest) <= sys.version_info[:2] <= (3, 14))" 2>/dev/null; then
-            command -v "$candidate" 2>/dev/null || return 0 # the reader has made its choice
-        fi
+    for is_suitable in has_wheels is_supported; do
+        for candidate in "$@"; do
+            if "$is_suitable" "$candidate"; then
+                command -v "$candidate" 2>/dev/null || return 0 # the reader has made its choice
+            fi
+        done
     done
 }
 
 no_python() {
-    local oldest=3.11
-    ! is_macos || oldest=3.12
-    die "Python $oldest to 3.14 is needed, and ${PYTHON:-none on the PATH} is${PYTHON:+ not}. Name one with PYTHON=/path/to/python." \
-        "To get one, run \`uv python install 3.14\`."
+    die "Python 3.$oldest to 3.$newest is needed, and ${PYTHON:-none on the PATH} is${PYTHON:+ not}. Name one with PYTHON=/path/to/python." \
+        "To get one, run \`uv python install 3.$newest_with_wheels\`."
 }
 
 # Prints the interpreter for a new .venv.
@@ -69,12 +78,12 @@ find_python() {
 python_of_venv() { "$venv/bin/python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])'; }
 site_packages() { "$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
-# plyvel-next, which takes plyvel's place from Python 3.12 on, has good wheels. plyvel has one for x86_64, whose
-# compression is compiled without optimization: under load that takes a fifth of the processor time. So pip
-# compiles plyvel, with Debian's LevelDB, and only takes the wheel if it cannot.
+# plyvel-next, which takes plyvel's place on Python 3.12 to 3.14, has good wheels. plyvel has one for Python 3.11 on
+# x86_64, whose compression is compiled without optimization: under load that takes a fifth of the processor time. So
+# pip compiles plyvel, with Debian's LevelDB, and only takes the wheel if it cannot.
 must_compile_plyvel() {
-    case $(uname -m):$(python_of_venv) in x86_64:python3.1[2-9] | aarch64:python3.1[2-9] | arm64:python3.1[2-9]) return 1 ;; esac
-    ! is_macos || die "on macOS, Python 3.12 or newer is needed: delete .venv, and start again."
+    case $(uname -m):$(python_of_venv) in x86_64:python3.1[2-4] | aarch64:python3.1[2-4] | arm64:python3.1[2-4]) return 1 ;; esac
+    ! is_macos || die "on macOS, Python 3.12 to 3.14 is needed: delete .venv, and start again."
     [[ -e $(site_packages)/plyvel.libs ]] || ! pip_install --no-index --no-deps plyvel &>/dev/null
 }
 
@@ -86,7 +95,7 @@ install_plyvel() {
             pip_install --no-deps --force-reinstall --no-binary=plyvel ${tools:+--no-cache-dir} \
                 -r /dev/stdin <<<"$requirement" && return
         fi
-        say "plyvel was not compiled, and its wheel, if there is one, takes more processor time. Use Python 3.12 or newer," \
+        say "plyvel was not compiled, and its wheel, if there is one, takes more processor time. Use Python 3.12 to 3.14," \
             "or install a C++ compiler and LevelDB's headers (Debian: g++ libleveldb-dev). Then delete .venv, and start again." 2>&3
     fi
     pip_install --no-deps -r /dev/stdin <<<"$requirement"
@@ -94,6 +103,26 @@ install_plyvel() {
 
 # warn_of_missing_modules ADVICE...
 warn_of_missing_modules() { say "warning: without its compiled modules, quorumlog is many times slower. $*"; }
+
+# explain_failure OUTPUT : says what to do after pip has failed with this output.
+explain_failure() {
+    local line needs pattern='^╰─> ([A-Za-z][A-Za-z0-9._, -]*)$' # how pip names what it could not build
+    while IFS= read -r line; do
+        [[ $line =~ $pattern && ${BASH_REMATCH[1]} != quorumlog && ${BASH_REMATCH[1]} != See* ]] || continue
+        case ${BASH_REMATCH[1]} in
+            plyvel*) needs="a C++ compiler and LevelDB's headers (Debian: g++ libleveldb-dev)" ;;
+            orjson | bcrypt | cryptography | pydantic?core) needs="a current Rust (https://rustup.rs)" ;;
+            *) needs="what pip's message above names" ;;
+        esac
+        say "${BASH_REMATCH[1]} has no wheel for $("$venv/bin/python" -V) on this system, and pip could not compile it." \
+            "Install $needs, and start again."
+    done <<<"$1"
+    if [[ -z ${needs:-} ]]; then
+        say "pip could not install what pyproject.toml and constraints.txt name; its message is above."
+    elif ! has_wheels "$venv/bin/python"; then
+        say "or use a Python that has all wheels: run \`uv python install 3.$newest_with_wheels\`, delete .venv, and start again."
+    fi
+}
 
 # Prints facts about the installation, one on each line. .venv/installed-GROUP has those from the time of the
 # installation, which is current while they all still hold. So you may add packages, and `uv sync`, which removes
@@ -232,11 +261,14 @@ build() (
         warn_of_missing_modules "They cannot be built here. $(build_tools_advice) Then start again."
     fi
     say "installing quorumlog ($group) into .venv; the first time takes a minute or two"
+    has_wheels "$venv/bin/python" ||
+        say "some dependencies have no wheel for this Python, and pip compiles them. That can take several minutes more."
     rm -f "$venv"/installed-*
     exec 3>&2
     if ! out=$(install_all "$group" "$is_stale" "$compiles_plyvel" 2>&1); then
         printf '%s\n' "$out" >&2
-        die "pip could not install what pyproject.toml and constraints.txt name; its message is above."
+        explain_failure "$out"
+        exit 1
     fi
     # pip leaves out the modules that it cannot compile, without a word.
     if $is_stale && [[ $(facts) == *uncompiled* ]] && can_compile_modules; then

@@ -17,10 +17,17 @@ from tools.release.build import copy_sources
 pytestmark = pytest.mark.slow
 
 NOBODY = 65534
+CLONE = "my clone"
+PYTHON_3_15 = Path(INSTALLED, "python-3.15")
 
 ENTER = """
 set -e
+mkdir -p "$0$4"
 mount --bind -o ro "$0" "$0"
+if [ -n "$4" ]; then
+    mount --bind -o ro "$4" "$0$4"
+    mount --bind /dev/null "$0/usr/bin/$(readlink "$0/usr/bin/python3")"
+fi
 mount --bind "$1" "$0/home"
 mount -t tmpfs tmpfs "$0/run"
 mount -t proc proc "$0/proc"
@@ -30,10 +37,10 @@ for file in /etc/hosts /etc/resolv.conf /etc/ssl/certs/ca-certificates.crt; do
 done
 exec chroot --userspec="$2:$2" "$0" bash -euc "$3"
 """
-"""Runs a script in a read-only system, with this machine's view of the network."""
+"""Runs a script in a read-only system, with this machine's view of the network. If a directory with another
+Python is given, the system's own no longer runs."""
 
 FIRST_RUN = """
-cd ~/"my clone"
 trap './cluster.sh stop' EXIT
 ./cluster.sh start
 source .venv/bin/activate
@@ -43,29 +50,58 @@ quorumlog put greeting hello
 """
 
 
-@pytest.mark.parametrize("system", ["debian-12", "debian-12-gcc", "debian-13"])
-def test_it_gets_the_compiled_modules(system: str, tmp_path: Path) -> None:
-    if os.geteuid() or not Path(INSTALLED, system).exists():
+def first_run(
+    system: str, home: Path, script: str, python: Path | None = None
+) -> subprocess.CompletedProcess:
+    """Run a script in a new clone. `python` is a directory whose Python is then the only one."""
+    if os.geteuid() or not Path(INSTALLED, system).exists() or not (python is None or python.exists()):
         pytest.skip("needs root, and tests/install-servers")
-    clone = copy_sources(tmp_path / "my clone")
-    subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", tmp_path], check=True)
+    copy_sources(home / CLONE)
+    subprocess.run(["chown", "-R", f"{NOBODY}:{NOBODY}", home], check=True)
     environment = {name: value for name, value in os.environ.items() if name.startswith("PIP_INDEX")} | {
         "HOME": "/home",
-        "PATH": "/usr/sbin:/usr/bin",
+        "PATH": f"{python}/bin:/usr/sbin:/usr/bin" if python else "/usr/sbin:/usr/bin",
         "TMPDIR": "/run",
         "PIP_CERT": "/etc/ssl/certs/ca-certificates.crt",
+        "MATURIN_NO_INSTALL_RUST": "1",  # or the build of orjson would try to download Rust
         "QUORUMLOG_CLUSTER_PORT": str(port_block()),
     }
-    command = [shutil.which("unshare"), "--mount", "sh", "-c", ENTER, Path(INSTALLED, system), tmp_path]
+    command = [shutil.which("unshare"), "--mount", "sh", "-c", ENTER, Path(INSTALLED, system), home]
     options = {"env": environment, "stdin": subprocess.DEVNULL, "capture_output": True, "text": True}
-    done = subprocess.run([*command, str(NOBODY), FIRST_RUN], **options)
+    return subprocess.run([*command, str(NOBODY), f'cd ~/"{CLONE}"\n{script}', python or ""], **options)
 
+
+def assert_compiled(done: subprocess.CompletedProcess, clone: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert "warning" not in done.stderr  # which `start` gives if a member cannot load a module
     assert all(any(source.parent.glob(f"{source.stem}.*.so")) for source in clone.glob("[!.]*/**/*.pyx"))
     assert not any(clone.glob(".venv/lib/*/site-packages/plyvel.libs")), "the slow wheel"
-    assert {path.name for path in tmp_path.iterdir()} == {clone.name, ".cache"}
+
+
+@pytest.mark.parametrize("system", ["debian-12", "debian-12-gcc", "debian-13"])
+def test_it_gets_the_compiled_modules(system: str, tmp_path: Path) -> None:
+    assert_compiled(first_run(system, tmp_path, FIRST_RUN), tmp_path / CLONE)
+    assert {path.name for path in tmp_path.iterdir()} == {CLONE, ".cache"}
     assert {path.name for path in (tmp_path / ".cache").iterdir()} <= {"pip"}
+
+
+def test_python_3_15_is_enough(tmp_path: Path) -> None:
+    """Also for the tools of the tests, and for pip's own choice of the dependencies."""
+    script = f"""{FIRST_RUN}
+        pip install --quiet --dry-run --ignore-installed .
+        ./tests/run tests/raft/storage -m 'not slow'
+    """
+    assert_compiled(first_run("debian-13", tmp_path, script, PYTHON_3_15), tmp_path / CLONE)
+    assert (tmp_path / CLONE / ".venv/lib/python3.15").exists()
+
+
+def test_a_dependency_without_a_wheel_is_explained(tmp_path: Path) -> None:
+    """orjson's wheels for Python 3.15 need a newer glibc than that of Debian 12."""
+    done = first_run("debian-12-gcc", tmp_path, "./cluster.sh start", PYTHON_3_15)
+    *_, reason, other_way = done.stderr.splitlines()
+    assert done.returncode == 1, done.stderr
+    assert "orjson has no wheel for Python 3.15" in reason and "Rust" in reason, done.stderr
+    assert "uv python install 3.14" in other_way
 
 
 def test_without_the_compiled_modules_their_tests_are_skipped(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -134,6 +135,16 @@ def test_it_says_that_a_build_has_failed(tree: Tree) -> None:
     assert "Their build has failed" in tree.run(BUILD_FAILS="1")
 
 
+@pytest.mark.parametrize(
+    ("package", "advice"), [("plyvel", "libleveldb-dev"), ("orjson", "Rust"), ("uvloop", "pip's message")]
+)
+def test_it_says_what_a_dependency_without_a_wheel_needs(package: str, advice: str, tree: Tree) -> None:
+    output = f"╰─> [6 lines of output]\n× Failed to build installable wheels\n╰─> {package}"  # noqa: RUF001
+    (tree.packages / "pip.py").write_text(f"raise SystemExit({output!r})", "utf-8")
+    (said,) = {line for line in tree.run(status=1).splitlines() if "has no wheel for Python" in line}
+    assert said.startswith(f"setup: {package} ") and advice in said
+
+
 def test_it_goes_on_if_the_build_tools_cannot_be_downloaded(tree: Tree) -> None:
     for tool in ("mkdir", "mktemp", "tail", "awk"):
         (tree.top / "bin" / tool).symlink_to(shutil.which(tool))
@@ -146,12 +157,28 @@ def test_it_goes_on_if_the_build_tools_cannot_be_downloaded(tree: Tree) -> None:
     assert ("python3." not in printed.partition("for this build")[0]) == has_headers
 
 
+def add_python(tree: Tree, name: str, minor: int, abiflags: str = "") -> None:
+    """Add an interpreter that claims this version, and fails to make an environment."""
+    claim = f"import ensurepip, sys, venv; sys.version_info, sys.abiflags = (3, {minor}), '{abiflags}'"
+    tree.add_program(f"bin/{name}", f'[ "$1" = -c ] && exec {sys.executable} -c "{claim}; $2"')
+
+
+@pytest.mark.parametrize(("minor", "abiflags"), [(15, ""), (14, "t")])
+def test_it_prefers_a_python_that_has_all_wheels(minor: int, abiflags: str, tree: Tree) -> None:
+    shutil.rmtree(tree.top / ".venv")
+    add_python(tree, "python3", minor, abiflags)
+    assert f"from {tree.top}/bin/python3\n" in tree.run(status=1, PYTHON="python3")
+    add_python(tree, "python3.12", 12)  # or it takes one in /usr/bin, whose pip then fails
+    printed = tree.run(status=1, PIP_NO_INDEX="1", PIP_CONFIG_FILE="/dev/null")
+    assert re.search(r"from \S+/python3\.1[1-4];", printed), printed
+
+
 def test_it_prefers_the_users_python(tree: Tree) -> None:
     shutil.rmtree(tree.top / ".venv")
-    tree.add_program("bin/python3", f'[ "$2" != venv ] && exec {sys.executable} "$@"')
+    add_python(tree, "python3", 13)
     assert f"from {tree.top}/bin/python3; PYTHON=" in tree.run(status=1)
     printed = tree.run(status=1, PYTHON="python2")
-    assert "3.11 to 3.14 is needed, and python2 is not" in printed and "uv python install 3.14" in printed
+    assert "3.11 to 3.15 is needed, and python2 is not" in printed and "uv python install 3.14" in printed
 
 
 def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
@@ -161,7 +188,7 @@ def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
 
 def test_on_a_mac(tree: Tree) -> None:
     tree.add_program("bin/uname", 'if [ "$1" = -s ]; then echo Darwin; else echo arm64; fi')
-    if sys.version_info < (3, 12):
-        assert "on macOS, Python 3.12 or newer is needed" in tree.run(status=1)
+    if not (3, 12) <= sys.version_info < (3, 15):
+        assert "on macOS, Python 3.12 to 3.14 is needed" in tree.run(status=1)
     else:
         assert "brew install libnghttp2" in tree.run(CC="missing")

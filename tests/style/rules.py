@@ -349,7 +349,7 @@ def _requirements(source: Source) -> list[str]:
 
 def is_pin(line: str) -> bool:
     """True for `name==version`, with at most a marker for the platform: no host, no hash, no range."""
-    platform = r"(sys_platform|platform_machine) [=!]= '\w+'"
+    platform = r"((sys_platform|platform_machine) [=!]= '\w+'|python_version (<|>=) '3\.\d+')"
     marker = rf"; {platform}( (and|or) {platform})*"
     return re.fullmatch(rf"[A-Za-z0-9][A-Za-z0-9._-]*==[0-9][A-Za-z0-9.+!]*({marker})?", line) is not None
 

@@ -155,6 +155,7 @@ def test_public_names_are_read_from_all() -> None:
         ("types-protobuf==7.35.1.20260906", True),
         ("bcrypt==5.0.0; sys_platform == 'darwin' and platform_machine == 'x86_64'", True),
         ("bcrypt==5.0.0; sys_platform == 'darwin' --hash=sha256:00", False),
+        ("numpy==2.4.6; python_version < '3.15'", True),
         ("grpcio>=1.85", False),
         ("grpcio @ https://example.net/grpcio.whl", False),
         ("grpcio==1.85.1 --hash=sha256:00", False),
