@@ -499,7 +499,7 @@ class State(ABC):
         """Open the files of the current state to send to another member. Raises ApiError, StateError,
         OSError."""
         self._check_usable()
-        self.finish_write()
+        self.finish_write()  # before the WALs are opened, since a flush may begin a new one at any time
         return CheckpointSource(self._db, self.applied_index, self._view)
 
     def open_snapshot(self) -> SnapshotSource:

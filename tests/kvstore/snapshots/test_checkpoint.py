@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -119,6 +120,21 @@ async def test_the_sender_may_replace_all_its_files_meanwhile(sender, other):
     sender.flush()
     left = files.intersection(os.listdir(active_slot(sender._path)))
     assert not [name for name in left if name.endswith((".ldb", ".values", ".log"))], "none stays pinned"
+
+
+def test_a_delayed_batch_is_included_although_a_flush_begins_a_new_wal(sender, other, monkeypatch):
+    def open_logs_and_flush(*arguments, open_logs=checkpoint._open_logs):
+        logs = open_logs(*arguments)
+        flush()
+        return logs
+
+    flush = partial(sender._db.compact_range, start=b"\xff", stop=b"\xff")  # which leaves the WAL empty
+    flush()
+    monkeypatch.setattr(checkpoint, "_open_logs", open_logs_and_flush)
+    run_at_once(begin(sender, PutRequest(key=b"late", value=b"v" * 2000)))
+    assert sender._delayed is not None
+    receive(other, taken(sender), sender.applied_index)
+    assert records(other) == records(sender)
 
 
 def test_a_replaced_state_is_sent_to_its_end(sender, other, tmp_path):
