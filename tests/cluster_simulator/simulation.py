@@ -51,7 +51,7 @@ NEAR_ALL = {
 }
 """These clients judge times or race with the log, so their own way to a member must be short."""
 INITIATORS = {"sagas": ("saga", "saga"), "two phases": ("tcc", "xa"), "messages": ("msg",)}
-LOGGED = {"snapshots installed": "now, by a snapshot", "repairs": "damaged values repaired"}
+LOGGED = {"snapshots installed": unretried.SNAPSHOT_INSTALLED, "repairs": "damaged values repaired"}
 """What is counted in the members' logs."""
 LAST_EVENTS = 15
 

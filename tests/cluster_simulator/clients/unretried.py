@@ -15,6 +15,8 @@ from tests.cluster_simulator.world.loop import now_s
 BULK_WRITERS, BULK_BYTES = 8, 100_000
 TTL_S = 2
 REQUEST_TIMEOUT_S = 7
+SNAPSHOT_INSTALLED = "now, by a snapshot"
+"""What a member logs then."""
 
 
 @contextmanager
@@ -62,6 +64,7 @@ async def deadlines(cluster):
         except ngrpc.AioRpcError as error:
             took_s, has_timed_out = now_s() - began_s, TIMEOUT.message == error.details()
             is_early = has_timed_out and took_s < 0.8 * min(deadline_s, REQUEST_TIMEOUT_S)
+            is_early = is_early and not _has_installed_a_snapshot(cluster, machine, began_s)
             assert took_s < deadline_s and not is_early, (
                 f"a {method} at {machine.name} that began at {began_s:.2f} with a deadline of {deadline_s} s "
                 f"has ended after {took_s:.2f} s: {error.details()}"
@@ -78,6 +81,12 @@ async def deadlines(cluster):
     while True:
         cluster.world.spawn(send_some(_voter(cluster)))
         await asyncio.sleep(cluster.random.uniform(0, 1))
+
+
+def _has_installed_a_snapshot(cluster, machine, since_s):
+    """That ends a member's pending writes at once. Their outcome is unknown, so they get a timeout."""
+    recent = (each for each in cluster.world.events if each.at_s >= since_s and each.process == machine.name)
+    return any(SNAPSHOT_INSTALLED in each.text for each in recent)
 
 
 async def bulk(cluster):
