@@ -342,7 +342,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         ),
         Option(
             "snapshot-bytes-per-second",
-            "268435456",
+            "536870912",
             "rate limit for a snapshot that is sent to another member",
             "BYTES",
         ),
