@@ -69,6 +69,8 @@ def _fork_exec_without_vfork(*arguments):
 for module, names in _NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)
+if hasattr(os, "process_cpu_count"):  # since Python 3.13. It has chosen sched_getaffinity
+    os.process_cpu_count = os.cpu_count
 sys.modules.pop("selectors", None)  # socket has imported it, and it has chosen epoll
 fcntl.F_FULLFSYNC, fcntl.fcntl = 51, _control
 os.fsync, os.stat = _refuse_fsync, _stat_unless_hidden
