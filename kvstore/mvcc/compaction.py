@@ -76,6 +76,8 @@ class SweptSlice(NamedTuple):
     """The size of the removed values that are in value files. `value_bytes` counts only their stubs."""
     begins_scan: bool = False
     """Whether the next slices scan the whole index."""
+    has_deletes: bool = False
+    """Whether it has met deleted keys, which leave deletion markers among the latest versions."""
 
 
 def swept_end(compact_revision: int) -> bytes:
@@ -141,7 +143,8 @@ def sweep_slice(
     batch.write()
     if end >= swept_end(compact_revision):
         predecessors.clear()
-    return SweptSlice(end, found.events, found.records, found.value_bytes, garbage_bytes=garbage_bytes)
+    done = SweptSlice(end, found.events, found.records, found.value_bytes)
+    return done._replace(garbage_bytes=garbage_bytes, has_deletes=found.has_deletes)
 
 
 def _scan_first(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
@@ -175,6 +178,7 @@ class _Superseded:
         self.events = 0
         self.records: list[bytes] = []
         self.value_bytes = 0
+        self.has_deletes = False
         self.is_whole = swept < self._bound
         """Whether the compact revision is known to have all its events still."""
         self.deletes: list[bytes] = []
@@ -220,6 +224,7 @@ class _Superseded:
     def _add_delete(self, prefix: bytes, revision: bytes, tombstone: bytes, predecessor: bytes) -> int:
         """Add the records of a tombstone itself. Return the size of the version that it has deleted."""
         self.records += prefix + revision, EVENT + revision
+        self.has_deletes = True
         if revision >= self._bound:
             self.is_whole = False
             self.deletes.append(revision + key_of_event(tombstone))

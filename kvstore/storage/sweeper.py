@@ -33,7 +33,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from shutil import disk_usage
 from time import perf_counter
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvstore.errors import ApiError, applied_fault
 from kvstore.mvcc.compaction import SweptSlice, swept_end
@@ -90,6 +90,15 @@ SPLIT_BYTES = 64
 piece."""
 
 
+class _Range(NamedTuple):
+    """Keys whose space is to be reclaimed."""
+
+    start: bytes
+    stop: bytes
+    has_markers: bool = True
+    """Whether even the tables that nothing overlaps must be rewritten (`deletion_backlog.touch`)."""
+
+
 class Sweeper:
     """Schedules the background work for one database. The store that owns it calls `wake` when there is work,
     and `stop` before it closes LevelDB."""
@@ -138,8 +147,10 @@ class Sweeper:
         self._unsynced_bytes = 0
         self._pace = SweepPace(activity)
         self._backlog = DeletionBacklog(db)
-        self._pieces: deque[tuple[bytes, bytes]] = deque()
+        self._pieces: deque[_Range] = deque()
         """The key ranges that are still to be compacted."""
+        self._has_swept_deletes = False
+        """Since space was last reclaimed."""
         self._has_index_markers = False
         """Whether full ranges of the index were left uncompacted since it was last scanned."""
         self._is_index_merge_due = False
@@ -336,24 +347,28 @@ class Sweeper:
 
     def reclaim_soon(self, *, is_thorough: bool = False) -> None:
         """Start reclaiming the space of LevelDB's tables in the background. Unless it `is_thorough`, this
-        leaves out the events after the newest one that was removed since the start."""
+        spares the tables in which the sweeps since the start can have left no garbage."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
         self._reclaiming_bytes, self._removed_bytes = self._removed_bytes, 0
         compacted_end = EVENT + pack_revision(max(self._state()[1], 0) + 1, 0)
-        events = EVENT, compacted_end if is_thorough else self._backlog.last_event + b"\x00"
+        ranges = (
+            _Range(EVENT, compacted_end if is_thorough else self._backlog.last_event + b"\x00"),
+            _Range(INDEX, INDEX_END),
+            _Range(LATEST, LATEST_END, has_markers=is_thorough or self._has_swept_deletes),
+        )
+        self._has_swept_deletes = False
         # Flush first: LevelDB's size estimates, from which the pieces are cut, leave out the memtable.
         synced = self._loop.run_in_executor(self._threads, self._sync)
-        synced.add_done_callback(partial(self._begin_reclaiming, events))
+        synced.add_done_callback(partial(self._begin_reclaiming, ranges))
 
-    def _begin_reclaiming(self, events: tuple[bytes, bytes], synced: asyncio.Future[None]) -> None:
+    def _begin_reclaiming(self, ranges: Sequence[_Range], synced: asyncio.Future[None]) -> None:
         if not self._check_result(synced):
             return
         try:
-            # Deletes leave gaps among the newest versions too.
-            for start, stop in (events, (INDEX, INDEX_END), (LATEST, LATEST_END)):
-                self._pieces.extend(self._cut(start, stop))
+            for start, stop, has_markers in ranges:
+                self._pieces.extend(_Range(*piece, has_markers) for piece in self._cut(start, stop))
         except OSError as error:
             self._failed(error)
             return
@@ -372,10 +387,11 @@ class Sweeper:
             self._is_reclaiming, self._reclaiming_bytes = False, 0
             self._reclaim_if_requested()
             return
-        start, stop = self._pieces.popleft()
+        start, stop, has_markers = self._pieces.popleft()
         try:
-            touch(self._db, start)
-            touch(self._db, stop)
+            if has_markers:
+                touch(self._db, start)
+                touch(self._db, stop)
         except Exception as error:
             self._failed(error)
             return
@@ -459,6 +475,7 @@ class Sweeper:
     def _account(self, done: SweptSlice) -> None:
         self._unsynced_bytes += done.written_bytes
         self._is_index_merge_due |= done.begins_scan and self._has_index_markers
+        self._has_swept_deletes |= done.has_deletes
         if done.garbage_bytes:
             self._collector.record_swept(done.garbage_bytes)
             self._maybe_collect()

@@ -17,7 +17,7 @@ import pytest
 
 from kvstore.errors import ApiError
 from kvstore.mvcc import compaction
-from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, pack_revision
+from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, LATEST, pack_revision
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.storage import sweeper
 from kvstore.storage.errors import StateFailed
@@ -255,6 +255,18 @@ async def test_only_a_request_rewrites_events_after_the_last_removed_one(store: 
     store.reclaim_soon()
     await until(lambda: not store.is_reclaiming)
     assert max(stops) == EVENT + pack_revision(store.revision + 1, 0)
+
+
+@pytest.mark.parametrize("last", [PutRequest(key=b"a"), DeleteRangeRequest(key=b"a")])
+async def test_all_latest_versions_are_rewritten_only_after_a_delete(store: Store, monkeypatch, last) -> None:
+    monkeypatch.setattr(sweeper, "RECLAIM_BYTES_MIN", 1)
+    touched = set()
+    monkeypatch.setattr(sweeper, "touch", lambda _, record: touched.add(record[:1]))
+    fill(store, *(PutRequest(key=b"%d" % (i % 100), value=os.urandom(500)) for i in range(200)))
+    fill(store, PutRequest(key=b"a"), last, compact_request(203))
+    store.start()
+    await until(lambda: touched and not store.is_reclaiming)
+    assert (LATEST in touched) == isinstance(last, DeleteRangeRequest)
 
 
 async def test_a_failed_slice_ends_the_store(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
