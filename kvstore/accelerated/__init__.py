@@ -3,6 +3,7 @@
     _apply.pyx        applies small commands, answers small reads, and encodes messages (interface.py)
     _known_keys.pyx   the index of live keys (kvstore.mvcc.known_keys)
     _gather.pyx       reads large values in bulk (kvstore.snapshots.records)
+    _sweep.pyx        finds superseded versions (kvstore.mvcc.compaction, kvstore.mvcc.predecessors)
 
 Commands reach it only through `apply`. A new kind of command needs no change here. A change to what a put,
 delete or txn does must be made in _apply.pyx too: tests/kvstore/mvcc/test_compiled_requests.py checks that.
@@ -19,6 +20,7 @@ from raft import Command
 routines: Routines | None = load("kvstore.accelerated._apply", version=15)
 key_index = load("kvstore.accelerated._known_keys", version=4)
 bulk_reader = load("kvstore.accelerated._gather", version=2)
+sweep = load("kvstore.accelerated._sweep", version=1)
 
 _SINGLE_WRITES = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
 

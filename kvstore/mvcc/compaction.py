@@ -26,9 +26,11 @@ history (`events_begin`), and kvstore.mvcc.kept_deletes has these.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
+from kvstore import accelerated
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.keys import (
     EVENT,
@@ -186,40 +188,21 @@ class _Superseded:
         self.loses_put = False
         """Whether a put of the compact revision is removed. Nested txns can put a key, and delete it."""
 
-    def read(self, events: Iterable[tuple[bytes, bytes]]) -> bool:
+    def read(self, events: Iterator[tuple[bytes, bytes]]) -> bool:
         """Add what the next `events` supersede. Return True if the slice is full, or False at their end."""
-        records, known = self.records, self._predecessors.get
-        count = read_bytes = put_bytes = 0
-        record, is_full = EVENT + self.through, False
-        for record, event in events:
-            count += 1
-            read_bytes += len(event)
-            flags, key_bytes = unpack_event_head(event)
-            key_end = EVENT_HEAD_BYTES + key_bytes
-            # A key's first version supersedes nothing. Nor does the first since a delete, which has done so.
-            if flags == EVENT_TOMBSTONE or unpack_header(event, key_end)[2] != 1:
-                prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[1:]
-                predecessor = known(revision) or _seek_predecessor(self._seeker, prefix, revision)
-                records += prefix + predecessor, EVENT + predecessor
-                if flags == EVENT_TOMBSTONE:
-                    read_bytes += self._add_delete(prefix, revision, event, predecessor)
-                else:
-                    put_bytes += len(event)
-            if (
-                count >= SLICE_EVENTS_MAX
-                or len(records) >= SLICE_RECORDS_MAX
-                or read_bytes >= SLICE_BYTES_MAX
-            ):
-                used = max(
-                    count // SLICE_EVENTS_MAX,
-                    len(records) // SLICE_RECORDS_MAX,
-                    read_bytes // SLICE_BYTES_MAX,
-                )
-                if is_full := used >= LAST_SLICE_FACTOR or not self.is_whole or record[1:] < self._bound:
-                    break
-        self.through, self.events = record[len(EVENT) :], count
-        self.value_bytes += put_bytes
-        return is_full
+        find = find_superseded if accelerated.sweep is None else accelerated.sweep.find_superseded
+        lookups = self._predecessors.get, partial(_seek_predecessor, self._seeker)
+        for _ in range(LAST_SLICE_FACTOR):
+            limits = SLICE_EVENTS_MAX, len(self.records) + SLICE_RECORDS_MAX, SLICE_BYTES_MAX
+            count, put_bytes, last, is_full = find(events, self.records, *lookups, self._add_delete, *limits)
+            self.through = last[len(EVENT) :] or self.through
+            self.events += count
+            self.value_bytes += put_bytes
+            if not is_full:
+                return False
+            if not self.is_whole or self.through < self._bound:
+                break
+        return True
 
     def _add_delete(self, prefix: bytes, revision: bytes, tombstone: bytes, predecessor: bytes) -> int:
         """Add the records of a tombstone itself. Return the size of the version that it has deleted."""
@@ -233,6 +216,43 @@ class _Superseded:
         deleted_bytes = len(self._seeker.value()) if self._seeker.valid() else 0
         self.value_bytes += deleted_bytes + len(tombstone)
         return deleted_bytes
+
+
+def find_superseded(
+    events: Iterator[tuple[bytes, bytes]],
+    records: list[bytes],
+    known: Callable[[bytes], bytes | None],
+    seek: Callable[[bytes, bytes], bytes],
+    add_delete: Callable[[bytes, bytes, bytes, bytes], int],
+    events_max: int,
+    records_max: int,
+    bytes_max: int,
+) -> tuple[int, int, bytes, bool]:
+    """Add to `records` those of the version before each of the next `events`, up to the limits. `known` and
+    `seek` find that version, and `add_delete` does the rest for a tombstone.
+
+    Return how many events were read, the size of the puts that have replaced a version, the key of the last
+    event, and whether a limit was reached.
+    """
+    count = read_bytes = put_bytes = 0
+    record = b""
+    for record, event in events:
+        count += 1
+        read_bytes += len(event)
+        flags, key_bytes = unpack_event_head(event)
+        key_end = EVENT_HEAD_BYTES + key_bytes
+        # A key's first version supersedes nothing. Nor does the first since a delete, which has done so.
+        if flags == EVENT_TOMBSTONE or unpack_header(event, key_end)[2] != 1:
+            prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[1:]
+            predecessor = known(revision) or seek(prefix, revision)
+            records += prefix + predecessor, EVENT + predecessor
+            if flags == EVENT_TOMBSTONE:
+                read_bytes += add_delete(prefix, revision, event, predecessor)
+            else:
+                put_bytes += len(event)
+        if count >= events_max or len(records) >= records_max or read_bytes >= bytes_max:
+            return count, put_bytes, record, True
+    return count, put_bytes, record, False
 
 
 def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:

@@ -14,9 +14,11 @@ both cases the next version is the key's first since a delete, whose predecessor
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from struct import Struct
 from typing import Any, Final
 
+from kvstore import accelerated
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, REVISION_BYTES, SUB_MAX, pack_revision
 
 SCAN_SHARE_MIN = 1 / 8
@@ -93,9 +95,7 @@ class Predecessors:
         self._size_bytes = 0
 
     def _add_pairs(self, db: Any, swept: bytes) -> None:
-        groups, through = self._groups, self._through
-        last = last_prefix = b""
-        left_bytes = SCAN_SLICE_BYTES
+        find = find_pairs if accelerated.sweep is None else accelerated.sweep.find_pairs
         with db.raw.iterator(
             start=self._scan_from,
             stop=INDEX_END,
@@ -103,19 +103,10 @@ class Predecessors:
             verify_checksums=True,
             fill_cache=False,
         ) as records:
-            for record in records:
-                prefix = record[:-REVISION_BYTES]
-                if prefix == last_prefix and swept < (revision := record[-REVISION_BYTES:]) <= through:
-                    group = groups[revision[:_GROUP_NAME_BYTES]]
-                    if len(group) < GROUP_BYTES_MAX:
-                        group += revision + last[-REVISION_BYTES:]
-                        self._size_bytes += _PAIR.size
-                left_bytes -= len(record) + _RECORD_COST_BYTES
-                if left_bytes <= 0 and last:
-                    self._scan_from = record  # it is read again, as the predecessor of the next one
-                    return
-                last, last_prefix = record, prefix
-        self._scan_from = b""
+            added_bytes, self._scan_from = find(
+                records, self._groups, swept, self._through, SCAN_SLICE_BYTES, GROUP_BYTES_MAX
+            )
+        self._size_bytes += added_bytes
 
     def _drop_last_groups(self) -> None:
         """Make room by giving up the latest eighth of the groups."""
@@ -124,3 +115,29 @@ class Predecessors:
         for name in names[kept:]:
             self._size_bytes -= len(self._groups.pop(name))
         self._through = names[kept - 1] + _LAST_OF_GROUP
+
+
+def find_pairs(
+    records: Iterable[bytes],
+    groups: defaultdict[bytes, bytearray],
+    swept: bytes,
+    through: bytes,
+    left_bytes: int,
+    group_bytes_max: int,
+) -> tuple[int, bytes]:
+    """Add to `groups` the pairs among the next `left_bytes` of the index, for the events after `swept` and up
+    to `through`. Return their size, and the record at which to continue, which is empty at the end."""
+    last = last_prefix = b""
+    added_bytes = 0
+    for record in records:
+        prefix = record[:-REVISION_BYTES]
+        if prefix == last_prefix and swept < (revision := record[-REVISION_BYTES:]) <= through:
+            group = groups[revision[:_GROUP_NAME_BYTES]]
+            if len(group) < group_bytes_max:
+                group += revision + last[-REVISION_BYTES:]
+                added_bytes += _PAIR.size
+        left_bytes -= len(record) + _RECORD_COST_BYTES
+        if left_bytes <= 0 and last:
+            return added_bytes, record  # it is read again, as the predecessor of the next one
+        last, last_prefix = record, prefix
+    return added_bytes, b""
