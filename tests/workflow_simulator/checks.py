@@ -112,6 +112,10 @@ def _journal(history, gid, record):
     done = [each["id"] for each in record.journal if each["kind"] == "done" and each.get("undo")]
     expected = done[::-1] if record.status == "failed" else []
     found = [each for each in undone if each in done]
+    # If both the coordinator and the worker have recorded the end of a child, either may set its order.
+    twice = {each["id"] for each in record.journal if each["kind"] == "ended"}
+    if sorted(found) == sorted(expected):
+        found, expected = ([each for each in ids if each not in twice] for ids in (found, expected))
     if gid in history.reruns:  # a cancel may have followed the undos of a rewind, which skip earlier steps
         found, expected = sorted(found), sorted(expected)
     if found != expected:

@@ -85,8 +85,8 @@ def no_begun_entry():
 def cancel_takes_over():
     """A cancel takes the workflow from its owner."""
 
-    def cancel(original, run, reason):
-        return original(run._replace(process=""), reason)
+    def cancel(original, run, reason, **options):
+        return original(run._replace(process=""), reason, **options)
 
     return _wrapped(machine, "cancel", cancel)
 
@@ -248,8 +248,8 @@ def calls_unrecorded():
 def cancel_after_pivot():
     """A cancel is accepted after the point of no return."""
 
-    def cancel(original, run, reason):
-        return original(run._replace(is_irreversible=False), reason)
+    def cancel(original, run, reason, **options):
+        return original(run._replace(is_irreversible=False), reason, **options)
 
     return _wrapped(machine, "cancel", cancel)
 

@@ -164,6 +164,9 @@ class Simulation:
                     await ask(node.coordinator)
             except Conflict:
                 return False
+            except Unreadable as error:
+                logging.getLogger(__name__).error("%s", error)  # which fails the run
+                return False
             except (TimeoutError, Unavailable):
                 await asyncio.sleep(0.2)
             else:
