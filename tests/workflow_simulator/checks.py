@@ -38,7 +38,8 @@ def _check_start(history, gid, before):
 def _check_children(history, gid, before):
     record, parent = history.records[gid], history.programs[gid].parent
     is_child = record.run is not None and bool(record.run.parent)
-    if is_child and not (before and before.parent) and history.records[parent].status == "failed":
+    # One that was only started may get its parent late. It goes on, as after a cancel before the wait.
+    if is_child and before is None and history.records[parent].status == "failed":
         history.fail("children", f"{gid} begins after its parent {parent} was rolled back")
     if record.status == "failed":
         earlier = (entry for generation in record.generations[:-1] for entry in generation.journal)
