@@ -31,6 +31,8 @@ logger = logging.getLogger(__name__)
 POLL_S: Final = 0.1
 HEDGE_S: Final = 0.5
 """After this time without an answer, the next member is asked too."""
+TRANSFER_S: Final = 30.0
+"""How long a large answer may take, unless the client's timeout is longer."""
 IDLE_RECORD_S: Final = 1.0
 """How often the archive records that nothing has changed."""
 RETRY_S: Final = 0.5
@@ -59,6 +61,8 @@ class Archiver:
         """Set once a member has shown that the archive is its cluster's."""
         self._gap_before = 0
         """The number of the segment that follows the last gap. No earlier base leads beyond it."""
+        self._was_quick = False
+        """Whether the last commands came before another member was asked for them."""
         self._problem = ""
         """Why the log is not being archived, as it was last reported."""
 
@@ -135,7 +139,7 @@ class Archiver:
         try:
             response = await self._fetch(after)
         except _LogCompacted:
-            response, after = await self._fetch(None), None
+            response, after = await self._ask(None), None
         if response.record.index < (self._writer.index or 0):
             raise self._foreign("the cluster's log ends before the archive does")
         return response, response.record.index if after is None else after
@@ -148,6 +152,23 @@ class Archiver:
                 raise self._foreign(f"the cluster's log does not have the archive's entry {last.index}")
 
     async def _fetch(self, after: int | None) -> ArchiveLogResponse:
+        """Ask for the commands after an index.
+
+        On a slow link, a large answer looks like a silent member, and asking others too would fill the link
+        with copies that all time out. So after a slow or failed call, a small request first finds a member
+        that answers, and that member gets more time.
+        """
+        was_quick, self._was_quick = self._was_quick, False
+        if not was_quick:
+            await self._ask(None)
+        began_s, timeout_s = time.monotonic(), max(TRANSFER_S, self._client._timeout_s)
+        response = await (self._ask(after) if was_quick else self._ask(after, timeout_s, timeout_s / 2))
+        self._was_quick = time.monotonic() - began_s < HEDGE_S
+        return response
+
+    async def _ask(
+        self, after: int | None, timeout_s: float | None = None, hedge_s: float = HEDGE_S
+    ) -> ArchiveLogResponse:
         """Ask one member after the other. Raises _LogCompacted, ArchiveRefused, ClientError."""
         too_old: set[str] = set()
         compacted: set[str] = set()
@@ -170,7 +191,7 @@ class Archiver:
             raise Unavailable(_TOO_OLD, code="UNAVAILABLE", endpoint=endpoint)
 
         try:
-            return await self._client._calls.first_answer(ask, None, HEDGE_S)
+            return await self._client._calls.first_answer(ask, timeout_s, hedge_s)
         except Unavailable:
             if compacted:
                 raise _LogCompacted from None
@@ -210,11 +231,12 @@ class Archiver:
                 pause_s = RETRY_S
             except (OSError, ClientError) as error:
                 pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
-                logger.warning("no new base: %s. The next attempt is in %.0f s", error, pause_s)
+                reason = getattr(error, "strerror", None) or error
+                logger.warning("no new base: %s. The next attempt is in %.0f s", reason, pause_s)
             await asyncio.sleep(pause_s)
 
     def _is_base_due(self, newest: File | None) -> bool:
-        if newest is not None and newest.number >= self._writer.number:
+        if newest is not None and newest.number == self._writer.number:
             return False  # a segment has one base at most
         if newest is None or newest.number < self._gap_before or (header := intact_header(newest)) is None:
             return True

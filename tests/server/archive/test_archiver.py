@@ -187,6 +187,35 @@ async def test_a_restart_makes_up_for_a_damaged_file(client, directory, pattern)
     await assert_restores(client, directory)
 
 
+async def test_a_base_is_taken_after_somebody_has_emptied_the_directory(client, directory, monkeypatch):
+    async with following(client, directory):
+        pass
+    (directory / "0000000001.qlog").rename(directory / "0001000000.qlog")  # as in an old archive
+    (directory / "0000000001.qbase").unlink()
+    monkeypatch.setattr(writer, "SEGMENT_S_MAX", 0.05)
+    async with following(client, directory):
+        directory.rename(directory.with_name("old"))
+        directory.mkdir()
+    await assert_restores(client, directory)
+
+
+async def test_commands_may_take_longer_than_the_timeout_to_arrive(client, directory, monkeypatch):
+    add_commands = service.ArchiveService._add_commands
+
+    async def over_a_slow_link(self, record, after):
+        await add_commands(self, record, after)
+        if any(b"large" in command.data for command in record.commands):
+            await asyncio.sleep(0.4)
+
+    monkeypatch.setattr(service.ArchiveService, "_add_commands", over_a_slow_link)
+    async with Client(client.endpoints, timeout_s=0.2) as impatient, asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(run(impatient, directory))
+        await caught_up(client, directory)
+        await client.put("large", "v")
+        await caught_up(client, directory)
+        task.cancel()
+
+
 async def test_new_bases_are_taken_and_old_files_deleted(client, directory):
     async with following(client, directory, base_interval_s=0.05, retention_s=0.05):
         first = directory / "0000000001.qlog"
