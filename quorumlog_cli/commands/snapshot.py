@@ -46,7 +46,7 @@ _STATUS_HELP = """\
 Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
 FILE may also be one that `etcdctl snapshot save` took from quorumlog or from etcd.
 If FILE is the directory of `quorumlog snapshot follow`, list the spans that it can restore, and its gaps.
-Exit status 2: FILE is not a complete snapshot, or the archive is damaged.
+Exit status 2: FILE is not a complete snapshot, or the archive is damaged or cannot restore its newest writes.
 """
 _RESTORE_HELP = """\
 Create the data directory of a member of a new cluster that begins with the content of FILE. This needs no

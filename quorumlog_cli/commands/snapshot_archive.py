@@ -6,7 +6,7 @@ import argparse
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
@@ -155,7 +155,7 @@ def save_moment(args: argparse.Namespace, file: BinaryIO) -> list[str]:
     from tempfile import TemporaryDirectory
 
     from kvstore.errors import ApiError
-    from kvstore.storage.errors import StateError
+    from kvstore.storage.errors import StateError, StateFailed, reason_of
     from quorumlog_server.archive import replay
     from quorumlog_server.archive.files import ArchiveRefused, FileDamaged
     from quorumlog_server.archive.survey import Target, survey_for
@@ -167,16 +167,19 @@ def save_moment(args: argparse.Namespace, file: BinaryIO) -> list[str]:
             survey = survey_for(args.archive, target, progress.bar)
         _check_is_archive(survey, args.archive)
         if survey.plan is None:
-            raise ArchiveRefused(_refusal(survey, target))
+            raise ArchiveRefused(_refusal(survey, target, survey.damage[:1]))
         try:
             with TemporaryDirectory(prefix=f"{name}.", dir=parent) as work:
                 replay.save(survey, args.revision, work, file, progress.bar, old_format=args.old_format)
+        except StateFailed as error:  # its message is for the operator of a member
+            cause = error.__cause__
+            raise OSError(reason_of(cause if isinstance(cause, Exception) else error)) from None
         except (FileDamaged, StateError, ApiError, FileNotFoundError) as error:
             raise ArchiveRefused(str(error)) from None
     return survey.damage
 
 
-def _refusal(survey: Survey, target: Target) -> str:
+def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str:
     """Say that `target` cannot be restored, and name the nearest moments that can."""
     ends = [moment for span in survey.spans for moment in (span.first, span.last)]
     if target.revision is not None:
@@ -189,7 +192,7 @@ def _refusal(survey: Survey, target: Target) -> str:
     after = [moments[key] for key in sorted(moments) if key > wanted][:1]
     nearest = [f"--time {time_text(each.time_ms)} (revision {each.revision})" for each in before + after]
     advice = f"The nearest that it can: {' and '.join(nearest)}" if nearest else "It has no intact base"
-    return ". ".join([f"the archive cannot restore {what}", *survey.damage[:1], advice])
+    return ". ".join([f"the archive cannot restore {what}", *reasons, advice])
 
 
 # status
@@ -197,7 +200,7 @@ def _refusal(survey: Survey, target: Target) -> str:
 
 def run_status(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.console.format import duration
-    from quorumlog_server.archive.survey import Survey
+    from quorumlog_server.archive.survey import NEWEST, Survey
 
     command, began_s = f"quorumlog {args.command}", time.time()
     with _reading(args.file), Progress() as progress:
@@ -223,7 +226,9 @@ def run_status(args: argparse.Namespace) -> Exit:
     status = print_locally(args, show, default_output="table")
     for damage in survey.damage:
         complain(command, damage)
-    if survey.damage:
+    if survey.plan is None:
+        complain(command, _refusal(survey, NEWEST))
+    if survey.damage or survey.plan is None:
         return Exit.USAGE
     if args.fail_if_silent and abs(silent_s) > args.fail_if_silent:  # a time in the future proves nothing
         complain(command, f"the archive has no moment from the last {duration(args.fail_if_silent)}")

@@ -11,14 +11,13 @@ can be restored, but none of the times in between: a new span begins. So it does
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 from kvstore.pb.archive_pb2 import ArchiveHeader, ArchiveRecord
 from kvstore.snapshots.progress import OnProgress, no_progress
-from quorumlog_server.archive.files import BASE, File, FileDamaged, intact_header, list_files
+from quorumlog_server.archive.files import BASE, OPEN_SEGMENT, File, FileDamaged, intact_header, list_files
 
 MOMENT_AGE_MS_MAX: Final = 5000
 """A moment stands for the time until the next one, if that follows so soon or has the same state. This covers
@@ -75,29 +74,34 @@ class Survey:
     ) -> None:
         self.files = [file for file in list_files(directory) if file.number >= first]
         self.cluster_id = 0
+        self._target = target
+        self._start_over()
+        for done, file in enumerate(self.files):
+            try:
+                size_bytes = file.size_bytes()
+                for read_bytes in accumulate(self._read(file)):
+                    fraction = read_bytes / max(size_bytes, read_bytes)
+                    on_progress("verifying", (done + fraction) / len(self.files))
+            except FileNotFoundError:
+                if file.kind != OPEN_SEGMENT:  # it has just expired, and so have all files before it
+                    self._start_over()
+            except FileDamaged as error:
+                self.damage.append(str(error))
+                self.ends_in_gap |= file.kind != BASE
+        self._finish()
+
+    def _start_over(self) -> None:
         self.spans: list[Span] = []
         self.damage: list[str] = []
         self.plan: Plan | None = None
         """None if `target` cannot be restored."""
         self.ends_in_gap = False
         """Whether the archive has, or had, commands after its last span that no base leads to."""
-        self._target = target
         self._bases: list[Moment] = []
         """The intact bases that the log has not reached yet."""
         self._base: File | None = None
         """The base that leads to `_index`."""
         self._index = self._segment = 0
-        total = len(self.files)
-        for done, file in enumerate(self.files):
-            try:
-                with suppress(FileNotFoundError):  # it was old, and the archiver has just deleted it
-                    size_bytes = file.size_bytes()
-                    for read_bytes in accumulate(self._read(file)):
-                        on_progress("verifying", (done + read_bytes / max(size_bytes, read_bytes)) / total)
-            except FileDamaged as error:
-                self.damage.append(str(error))
-                self.ends_in_gap |= file.kind != BASE
-        self._finish()
 
     def _finish(self) -> None:
         through = 0 if self._base is None or self._bases else self._index

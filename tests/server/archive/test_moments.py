@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import shutil
 import time
@@ -19,8 +20,9 @@ from kvstore.pb.archive_pb2 import ArchiveHeader
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
 from kvstore.snapshots.progress import no_progress
+from kvstore.storage.errors import state_failed
 from quorumlog_cli.main import main
-from quorumlog_server.archive import files
+from quorumlog_server.archive import files, replay
 from quorumlog_server.archive.survey import Survey, Target, survey_for
 from quorumlog_server.archive.writer import Writer, delete_before
 from tests.server.archive.archives import Recorder, flip, hash_of, put, put_request, restored, saved
@@ -156,6 +158,39 @@ def test_a_moment_in_a_gap_is_refused_with_the_nearest_ones(archive, tmp_path, c
     ]
     assert command(capsys, *save, "--time", "1970-01-01T01:01:43.000+01:00")[0] == 0
     assert hash_of((tmp_path / "backup").read_bytes()) == expected(archive, 5)
+
+
+@pytest.mark.parametrize("name", ["0000000001.qbase", "0000000001.qlog"])
+def test_status_fails_if_the_newest_writes_cannot_be_restored(archive, capsys, name):
+    archive.poll(101, put("a"))
+    archive.writer.finish_segment()
+    archive.poll(102, put("b"))
+    (archive.directory / name).unlink()
+    status, _, err = command(capsys, "status", archive.directory)
+    assert status == 2 and "cannot restore its newest writes" in err
+
+
+def test_files_that_expire_during_a_survey_are_not_damage(archive):
+    for time_s in (101, 102, 103):
+        archive.apply(put("a"))
+        archive.base(time_s)
+
+    def delete_after_the_first_segment(stage, fraction):
+        if fraction > 2 / 8:
+            delete_before(str(archive.directory), 103_000, no_progress)
+
+    survey = Survey(str(archive.directory), on_progress=delete_after_the_first_segment)
+    assert not survey.damage and [span.first.revision for span in survey.spans] == [5]
+
+
+def test_a_full_disk_is_not_blamed_on_the_archive(archive, tmp_path, capsys, monkeypatch):
+    def fail(path, **_):
+        error = OSError(errno.ENOSPC, "No space left on device")
+        raise state_failed(path, error) from error
+
+    monkeypatch.setattr(replay, "Store", fail)
+    status, _, err = command(capsys, "save", tmp_path / "backup", "--from", archive.directory)
+    assert status == 6 and "No space left" in err and "member" not in err
 
 
 def test_status_reports_silence(archive, capsys):
