@@ -12,6 +12,8 @@ import aiohttp
 import pytest
 
 from kvstore.client import Client
+from kvstore.pb import rpc_pb2
+from quorumlog_cli.history.rpc import Rpc
 from quorumlog_cli.testing.control import TIMEOUT_S
 from tests.arm64 import emulation
 from tests.support import ROOT
@@ -58,6 +60,16 @@ class Members(LocalCluster):
             if (leader := await self.leader()) != target:
                 await client.move_leader(self.endpoints[leader], member_id)
         assert await self.leader() == target
+
+    async def have_equal_states(self) -> bool:
+        """Unlike HashKV, this covers leases, sessions and the index of the keys. An entry that only one
+        member has applied so far makes them differ."""
+        hashes = set()
+        for endpoint in self.endpoints:
+            async with Rpc(endpoint, timeout_s=TIMEOUT_S) as rpc:
+                call = rpc.start("Maintenance/Hash", rpc_pb2.HashRequest(), rpc_pb2.HashResponse.FromString)
+                hashes.add((await call).hash)
+        return len(hashes) == 1
 
 
 class Data:
@@ -173,3 +185,4 @@ async def test_a_new_member_gets_a_snapshot_and_hashes_stay_equal(
             await data.write(members, 0)
             await data.write(members, 1)
             assert await data.verify(members, 0) == await data.verify(members, 1)
+            await wait_until(members.have_equal_states, "the whole states have equal hashes", poll_s=0.5)
