@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import TypeAlias
 
 from coordinator.workflows.index import Index
+from quorumlog._protocol.state import Run
 
 _Node: TypeAlias = str | tuple[str, str]
 """A workflow, or the full queue of a service and a function."""
@@ -27,11 +28,7 @@ def find_deadlocked(index: Index) -> dict[str, str]:
                 waits[queue].update(service.queue(run.queue).running)
             if len(waits[queue]) >= run.at_once and index.find(run.parent):
                 waits[gid].add(queue)
-                queued[gid] = (
-                    f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that"
-                    f" wait for queued children, as {run.parent} does for this one. Give the children a"
-                    " function of their own, or raise at_once; then cancel the parents and start them again"
-                )
+                queued[gid] = _waits_for_slot(run)
     for gid in [*queued, *(gid for service in index.services.values() for gid in service.locking_children)]:
         for parent, child in _ancestors(index, gid):
             waits[parent].add(child)
@@ -111,3 +108,16 @@ def _in_circles(stuck: Mapping[_Node, set[_Node]]) -> set[_Node]:
             if not waiters[other]:
                 outside.append(other)
     return {node for node in stuck if waiters[node]}
+
+
+def _waits_for_slot(run: Run) -> str:
+    advice = (
+        "To let its rollback go on without a slot, run `quorumlog tx retry`"
+        if run.is_aborting
+        else "Give the children a function of their own, or raise at_once; then cancel the parents and start "
+        "them again"
+    )
+    return (
+        f"it waits for a slot of {run.queue}, but all {run.at_once} are held by workflows that wait for "
+        f"queued children, as {run.parent} does for this one. {advice}"
+    )

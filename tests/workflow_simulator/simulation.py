@@ -196,7 +196,9 @@ class Simulation(logging.Handler):
 
     async def _attend(self, gid, attention):
         """Do what the operator is asked to do, if there is a reason for that."""
-        if "waits for a slot" in attention:
+        if "go on without a slot" in attention:
+            await self.operate(f"/v1/transactions/{gid}/retry")
+        elif "waits for a slot" in attention:
             self.counts["deadlocks"] += 1
             await self.operate(f"/v1/transactions/{self.history.programs[gid].parent}/rollback")
         elif "deadlock" in attention and any(each.parent for each in self.history.programs.values()):

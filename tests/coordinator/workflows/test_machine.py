@@ -150,10 +150,13 @@ def test_only_a_workflow_that_never_ran_fails_without_a_worker() -> None:
     assert not machine.needs_slot(halted.run)
 
 
-def test_a_rollback_that_has_halted_goes_on_without_a_slot() -> None:
+def test_a_retried_rollback_goes_on_without_a_slot_only_in_a_deadlock() -> None:
     running = claim(QUEUED, Lease.RELEASED, "a", has_slot=True).run
     halted = append(machine.cancel(running, "").run, halt="everywhere").run
-    assert claim(machine.retry(halted).run, Lease.RELEASED, has_slot=False).run.process == "b"
+    waiting = machine.retry(halted).run
+    assert machine.needs_slot(waiting)
+    deadlocked = machine.flag(waiting, "its parent holds the slot", "").run
+    assert claim(machine.retry(deadlocked).run, Lease.RELEASED, has_slot=False).run.process == "b"
 
 
 def test_a_halt_bars_only_workers_that_are_alive() -> None:

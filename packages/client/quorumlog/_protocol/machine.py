@@ -298,12 +298,11 @@ def end_rollback(
 
 def _halted(run: Run) -> Run:
     """With tickets, it keeps its slot. Otherwise workflows that wait for its keys could take all slots."""
-    run = run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
-    return _unqueued(run) if run.is_aborting else run
+    return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
 
 
 def _unqueued(run: Run) -> Run:
-    """A rollback does not wait for a slot. The holder may be its parent, whose own rollback waits for it."""
+    """Let a rollback go on without waiting for a slot."""
     return run if has_slot(run) else run._replace(queue="")
 
 
@@ -479,7 +478,12 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
 
 
 def retry(run: Run) -> Decision:
-    """Let every worker try the workflow again, or have its owner retry failed steps without backoff."""
+    """Let every worker try the workflow again, or have its owner retry failed steps without backoff.
+
+    A rollback that would wait forever leaves its queue: a cancel, which ends other deadlocks, came already.
+    """
+    if run.is_aborting and run.is_flagged:
+        run = _unqueued(run)
     return ask_owner(run, Entry("retry"))
 
 
