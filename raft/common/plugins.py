@@ -7,8 +7,8 @@ write nothing. It gets only the rare events, by which it can find out that it is
     on_ready                                      if it has `soft_state`, `membership` or `acks`
 
 The plugins are the ack policy and leader-only acknowledgements (raft.semisync), and in raft/runtime the
-comparison of states (state_check.py), the sampling of writes (write_times.py) and the installation of
-snapshots.
+comparison of states (state_check.py), the sampling of writes (write_times.py), the installation of
+snapshots and the compaction of the log.
 """
 
 from __future__ import annotations

@@ -76,6 +76,7 @@ class Components:
         for plugin in (self.state_check, self.semisync, self.leader_acks, self.write_sampler, installer):
             if plugin is not None:
                 self.plugins.add(plugin)
+        self.plugins.add(self.compaction)
 
     # The callers
 

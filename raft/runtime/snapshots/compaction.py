@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raft.common.plugins import Plugin
 from raft.core.errors import RaftError
 from raft.core.ready import LongLog
 from raft.core.types import LogIndex
@@ -28,9 +29,13 @@ from raft.runtime.state_machine import has_checkpoints
 
 REPLAY_BYTES_MAX: Final = 16 * 1024 * 1024
 """An empty member gets a checkpoint in place of a longer log."""
+CHECK_INTERVAL_S: Final = 1.0
+"""Each flush is followed by a compaction. But what members need also changes when nothing is flushed."""
 
 
-class LogCompaction:
+class LogCompaction(Plugin):
+    is_active = False
+
     def __init__(
         self,
         config: NodeConfig,
@@ -42,19 +47,23 @@ class LogCompaction:
     ) -> None:
         """`failed` gets a fatal error."""
         self._configured_bytes_max = self._bytes_max = config.log_bytes_max
-        self._bytes_min = config.log_bytes_min or config.log_bytes_max
+        self._configured_bytes_min = config.log_bytes_min
         self._parts = parts
         self._writer = writer
         self._applier = applier
         self._snapshots = snapshots
         self._failed = failed
         self._is_stopped = False
+        self._next_check_s = 0.0
+
+    @property
+    def _bytes_min(self) -> int:
+        return min(self._configured_bytes_min or self._bytes_max, self._bytes_max)
 
     def start(self) -> None:
         """Flush the state that the start has found, if that lets a log which is too long be compacted."""
-        self._report_length()
         applied_index = self._parts.core.view.applied_index
-        if self._snapshots is not None and self._parts.log.compactable_index(applied_index, self._bytes_max):
+        if self._snapshots is not None and self._parts.log.compactable_index(applied_index, self._bytes_min):
             self._flush()
 
     def stop(self) -> None:
@@ -62,8 +71,18 @@ class LogCompaction:
 
     def compact(self) -> None:
         """Begin a compaction if the log is longer than its limit."""
-        self._report_length()
         self._compact_to_size(self._bytes_max)
+
+    def after_tick(self, now_s: float) -> None:
+        """Report a log that has become long, and drop what was kept for a member that has caught up."""
+        if now_s < self._next_check_s or self._snapshots is None or self._snapshots.installer.is_busy:
+            return
+        self._next_check_s = now_s + CHECK_INTERVAL_S
+        size_bytes = sum(segment.bytes for segment in self._parts.log.segments())
+        if size_bytes > REPLAY_BYTES_MAX and has_checkpoints(self._parts.machine):
+            self._parts.core.report(LongLog())
+        if self._bytes_min < min(size_bytes, self._bytes_max):
+            self.compact()
 
     def on_compacted(self) -> None:
         """Show the core the shorter log, now that the log writer has dropped the entries."""
@@ -117,11 +136,6 @@ class LogCompaction:
         if absent or len(membership.voters) == 1:
             return 0
         return min((peer.match_index for peer in core.status().peers), default=core.commit_index)
-
-    def _report_length(self) -> None:
-        size_bytes = sum(segment.bytes for segment in self._parts.log.segments())
-        if size_bytes > REPLAY_BYTES_MAX and has_checkpoints(self._parts.machine):
-            self._parts.core.report(LongLog())
 
     def _flush(self) -> None:
         try:

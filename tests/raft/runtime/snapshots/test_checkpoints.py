@@ -73,9 +73,8 @@ async def test_an_empty_member_gets_a_long_log_only_as_a_last_resort(
         machine = cluster.machine(1)
         machine.fault = fault
         await cluster.add(100)
-        machine.wants_flush = True
-        await cluster.add(1)
-        await until(lambda: cluster.nodes[1].status().flushed_index > 0, "a flush")
+        log = cluster.nodes[1]._components.parts.core.view.log
+        await until(lambda: log.is_long or not opened, "the length is noticed, although nothing is flushed")
         await cluster.nodes[1].add_member(4, [url(4)], is_learner=True)
         cluster.shelves[4] = Shelf()
         await cluster.join(4)

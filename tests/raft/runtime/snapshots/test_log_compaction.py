@@ -221,3 +221,36 @@ async def test_more_than_the_minimum_is_kept_only_if_somebody_needs_it(tmp_path:
         for _ in range(30):
             await grow()
         await until(lambda: cluster.nodes[1].status().first_index > 100, "the maximum holds")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_the_log_shrinks_after_a_member_has_returned_although_nobody_writes(
+    tmp_path: Path, restarts: bool
+) -> None:
+    async with Shelves(tmp_path, log_bytes_min=4096, log_bytes_max=1 << 20) as cluster:
+        await cluster.stop(3)
+        for _ in range(6):
+            await cluster.add(100)
+        for machine in cluster.machines.values():
+            machine.wants_flush = True
+        await cluster.add(1)
+        await until(lambda: all(cluster.nodes[each].stats.flushes for each in (1, 2)), "the last flushes")
+        if restarts:
+            await cluster.stop(2)
+            await cluster.start(2)
+        await cluster.start(3)
+        await until(
+            lambda: all(cluster.nodes[each].status().first_index > 100 for each in (1, 2)), "short logs"
+        )
+
+
+async def test_a_limit_that_is_raised_at_run_time_holds_although_no_member_needs_the_log(
+    tmp_path: Path,
+) -> None:
+    async with Shelves(tmp_path) as cluster:
+        node = cluster.nodes[1]
+        node.keep_log(1 << 20)
+        for _ in range(8):
+            cluster.machine(1).wants_flush = True
+            await cluster.add(100)
+        assert node.stats.flushes > 1 and node.status().first_index == 1
