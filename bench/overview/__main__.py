@@ -1,4 +1,4 @@
-"""Run the benchmarks behind the README's chart, and draw it. This takes about a quarter of an hour.
+"""Run the benchmarks behind the README's chart, and draw it. This takes about half an hour.
 
     python -m bench.overview            measure, and replace the published results and chart
     python -m bench.overview --resume   after a failure, run only the benchmarks that have no report yet

@@ -33,7 +33,7 @@ BENCHMARKS: Final = {
     ),
     "failover": Benchmark("bench.failover", "--rounds 1"),
     "distant-failover": Benchmark("bench.failover --link-delay 35", "--rounds 1"),
-    "growth": Benchmark("bench.workloads.growth --footprint", "--keys 1000"),
+    "growth": Benchmark("bench.workloads.growth", "--keys 1000 --sustain 11"),
 }
 
 Ratio = Callable[[Mapping[str, Report]], float]
@@ -75,12 +75,16 @@ def _pause(benchmark: str) -> Ratio:
     return ratio
 
 
-def _size(name: str) -> Ratio:
+def _growth(name: str) -> Ratio:
     def ratio(reports: Mapping[str, Report]) -> float:
         figures = reports["growth"]["figures"]
         return float(figures[PEER][name] / figures[OURS][name])
 
     return ratio
+
+
+def _worst(*ratios: Ratio) -> Ratio:
+    return lambda reports: min(ratio(reports) for ratio in ratios)
 
 
 GROUPS: Final[dict[str, dict[str, Ratio]]] = {
@@ -95,7 +99,6 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
         "write latency": _steady("write p50, ms", "1,000/s"),
         "lease renewal latency": _steady("renew p50, ms", "1,000/s"),
         "backup rate": _steady("backup, MiB/s", "1,000/s, backup"),
-        "a new member's catch-up": _steady("catch-up, s", "1,000/s, join"),
     },
     "One machine, 200 requests per second": {
         "put latency": _latency("put", link_delay_ms=0),
@@ -114,8 +117,13 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
         "pause in writes, round trip of 70 ms": _pause("distant-failover"),
     },
     "A member with a million keys": {
-        "memory": _size("rss_mib"),
-        "disk space": _size("disk_mib"),
+        "memory": _growth("rss_mib"),
+        "disk space": _growth("disk_mib"),
+        "compaction, time": _growth("compaction_s"),
+        "compaction, CPU time": _growth("compaction_cpu_s"),
+    },
+    "The worse of a million keys, and 1 GB under load": {
+        "a new member's catch-up": _worst(_growth("catch_up_s"), _steady("catch-up, s", "1,000/s, join")),
     },
 }
 

@@ -11,6 +11,7 @@ import pytest
 
 from bench.overview import CHART, RESULTS, rows
 from bench.overview import __main__ as overview
+from bench.workloads import growth
 from bench.workloads.steady import PHASES, parse_phases
 
 PUBLISHED = json.loads(RESULTS.read_text("utf-8"))
@@ -38,7 +39,7 @@ def reports() -> dict[str, dict]:
         "distance": {"points": [point | ratios for point in distances]},
         "failover": failover,
         "distant-failover": failover,
-        "growth": {"figures": both(lambda cost: {"rss_mib": cost, "disk_mib": cost})},
+        "growth": {"figures": both(lambda cost: dict.fromkeys(growth.LABELS, cost))},
     }
     conditions = {"cores": 2, "cpu": "x"}
     return {
@@ -50,6 +51,14 @@ def reports() -> dict[str, dict]:
 def test_above_1_is_in_our_favour_in_every_row() -> None:
     twice = {group: dict.fromkeys(labels, 2) for group, labels in PUBLISHED["ratios"].items()}
     assert rows.results(reports())["ratios"] == twice
+
+
+@pytest.mark.parametrize(("catch_up_s", "ratio"), [(0.5, 2), (4, 0.5)])
+def test_the_worse_catch_up_counts(catch_up_s: float, ratio: float) -> None:
+    found = reports()
+    found["growth"]["figures"]["quorumlog"]["catch_up_s"] = catch_up_s
+    *_, last_group = rows.results(found)["ratios"].values()
+    assert last_group == {"a new member's catch-up": ratio}
 
 
 def test_all_reports_must_have_the_same_peer() -> None:
