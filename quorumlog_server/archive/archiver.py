@@ -107,6 +107,7 @@ class Archiver:
         writer, written_s = self._writer, -math.inf
         with suppress(_LogCompacted):
             await self._check_last_command()
+        self._was_quick = False  # the next commands may be large, and the reason for this retry
         while True:
             asked_ms = _now_ms()
             response, after = await self._fetch_next()

@@ -211,6 +211,7 @@ async def test_commands_may_take_longer_than_the_timeout_to_arrive(client, direc
     async with Client(client.endpoints, timeout_s=0.2) as impatient, asyncio.TaskGroup() as tasks:
         task = tasks.create_task(run(impatient, directory))
         await caught_up(client, directory)
+        await caught_up(client, directory)  # now it has a small command, which each retry checks first
         await client.put("large", "v")
         await caught_up(client, directory)
         task.cancel()
