@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client, ClientError
-from quorumlog_server.archive.survey import Survey, Target
+from kvstore.snapshots.progress import no_progress
+from quorumlog_server.archive.survey import Survey, Target, survey_for
 from tests.coordinator.bank import audit, ledger
 from tests.process.backups import QUORUMLOG, restore, snapshot
 from tests.server.archive.archives import hash_of
@@ -130,7 +131,7 @@ async def draw_moments(directory: Path, client: Client, chance: random.Random) -
         else:
             [span] = chance.choices(spans, [each.last.time_ms - each.first.time_ms for each in spans])
             time_ms = chance.randint(span.first.time_ms, span.last.time_ms)
-            revision = Survey(str(directory), Target(time_ms)).plan.moment.revision
+            revision = survey_for(str(directory), Target(time_ms), no_progress).plan.moment.revision
             flags = ("--time", time.strftime(f"%FT%T.{time_ms % 1000:03}Z", time.gmtime(time_ms // 1000)))
         hashed = await client.hash_kv(client.endpoints[0], revision=revision, timeout_s=HANG_S)
         moments.append((flags, (revision, hashed.hash)))
@@ -185,7 +186,9 @@ async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, i
                 running = tasks.create_task(load.run())
                 await wait_until(load.has_shown_every_model, "every model has succeeded", 120, poll_s=0.5)
                 await strike(cluster, follower, client, chance)
+                follower.close()  # a base that is still on its way would change what a time restores
                 moments = await draw_moments(follower.directory, client, chance)
+                follower.start()
                 # Of a transaction that begins in the last moment, no backup knows. Older ones go on.
                 banks[0].kill()
                 await wait_until(cluster.unfinished, "transactions are unfinished")
