@@ -308,8 +308,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
             "log-bytes-max",
             "",
             "how much of the Raft log is kept for members that lag. A member further behind gets a snapshot "
-            f"(default: {LOG_BYTES_USUAL}, and up to {LOG_BYTES_NEEDED} while a member is away or lags, or "
-            "there is only one voter)",
+            f"(default: {LOG_BYTES_USUAL}, and up to {LOG_BYTES_NEEDED} while a member is away or lags, with "
+            "only one voter, or with --enable-fault-injection)",
             "BYTES",
         ),
         Option("log-segment-bytes", "67108864", "size of each file of the Raft log", "BYTES"),
@@ -855,7 +855,9 @@ class Check:
 
     def _log_limits(self) -> dict[str, int]:
         if not self._values["log-bytes-max"]:
-            return {"log_bytes_min": LOG_BYTES_USUAL, "log_bytes_max": LOG_BYTES_NEEDED}
+            # After a test with faults, `check-history --log` needs the log of the whole test.
+            kept = LOG_BYTES_NEEDED if self._is_on("enable-fault-injection") else LOG_BYTES_USUAL
+            return {"log_bytes_min": kept, "log_bytes_max": LOG_BYTES_NEEDED}
         given = self._number("log-bytes-max", LOG_BYTES_MIN, BYTES_MAX)
         return {"log_bytes_min": given, "log_bytes_max": given}
 

@@ -57,6 +57,10 @@ def test_a_given_size_of_the_log_is_always_kept() -> None:
     assert given.log_bytes_min == given.log_bytes_max == 512 << 20
 
 
+def test_a_member_for_fault_tests_keeps_the_whole_log_for_their_check() -> None:
+    assert settings("--enable-fault-injection").log_bytes_min == 512 << 20
+
+
 def test_the_limit_of_a_disk_that_hangs_is_in_seconds() -> None:
     assert settings().log_stall_exit_s == 20
     assert settings("--log-stall-exit", "3").log_stall_exit_s == 3
