@@ -21,6 +21,7 @@ from coordinator.tools import Tools
 from coordinator.transaction import Effects, Status, Transaction
 from coordinator.workflows import children
 from coordinator.workflows.census import Census, in_state
+from coordinator.workflows.deadlocks import find_deadlocked
 from coordinator.workflows.dtm import DtmRequests
 from coordinator.workflows.heartbeats import Heartbeats
 from coordinator.workflows.index import Index, Service, free_slots
@@ -559,7 +560,8 @@ class Workflows:
             except Conflict as error:
                 raise Conflict(f"workflow {transaction.gid} goes on: {error}") from None
         else:
-            decision = machine.retry(run)
+            is_deadlocked = run.is_flagged and transaction.gid in find_deadlocked(self.index)
+            decision = machine.retry(run, is_deadlocked=is_deadlocked)
         update_transaction(transaction, decision)
         return workflow.write_for_operator(decision)
 

@@ -155,8 +155,8 @@ def test_a_retried_rollback_goes_on_without_a_slot_only_in_a_deadlock() -> None:
     halted = append(machine.cancel(running, "").run, halt="everywhere").run
     waiting = machine.retry(halted).run
     assert machine.needs_slot(waiting)
-    deadlocked = machine.flag(waiting, "its parent holds the slot", "").run
-    assert claim(machine.retry(deadlocked).run, Lease.RELEASED, has_slot=False).run.process == "b"
+    freed = machine.retry(waiting, is_deadlocked=True).run
+    assert claim(freed, Lease.RELEASED, has_slot=False).run.process == "b"
 
 
 def test_a_halt_bars_only_workers_that_are_alive() -> None:

@@ -161,6 +161,89 @@ async def test_parents_that_hold_all_slots_of_their_children_need_attention(
     assert [await world.status(gid) for gid in "123"] == ["failed"] * 3
 
 
+def exclusive(diary: Diary, bugs: set[str]):
+    """Return a workflow that halts if its id is in `bugs`."""
+
+    async def order(run: Run) -> None:
+        if run.id in bugs:
+            raise KeyError
+        await run.step(diary.write, run.id, undo=diary.strike)
+        await run.event("go")
+
+    return order
+
+
+async def halt_rollback(world: World, diary: Diary) -> None:
+    """Leave workflow a halted in its rollback, and b in the only slot."""
+    async with running(world, exclusive(diary, set()), at_once=1) as flow:
+        await flow.start("a")
+        await asyncio.sleep(1)
+    await world.coordinator.roll_back("a", "ada")
+    async with running(world, exclusive(diary, {"a"}), at_once=1) as flow:
+        await flow.start("b")
+        await asyncio.sleep(5)
+
+
+@virtually
+async def test_a_retried_rollback_waits_for_its_slot(world: World, diary: Diary) -> None:
+    async def other(run: Run) -> None: ...
+
+    await halt_rollback(world, diary)
+    async with running(world, other):
+        await asyncio.sleep(20)
+        assert "no running worker" in await world.attention("a")
+    await world.coordinator.retry("a", "ada")
+    async with running(world, exclusive(diary, set()), at_once=1):
+        await asyncio.sleep(5)
+        assert diary.lines == ["a", "b"]
+        await world.send("b", "go", None)
+        await asyncio.sleep(5)
+    assert [await world.status(gid) for gid in "ab"] == ["failed", "succeed"]
+
+
+@virtually
+async def test_a_retry_frees_a_rollback_whose_parent_holds_the_slot(world: World, diary: Diary) -> None:
+    def walks(is_broken: bool):
+        flows = Workflows("shop")
+
+        @flows.workflow(at_once=2)
+        async def walk(run: Run, child: str) -> None:
+            if child:
+                await run.step(walk.start, child, "")
+                await run.event("go")
+                await run.step(walk.result, child)
+            elif is_broken:
+                raise KeyError
+            else:
+                await run.step(diary.write, run.id, undo=diary.strike)
+                await run.event("go")
+
+        return flows, walk
+
+    flows, walk = walks(False)
+    async with Process(world, flows):
+        await walk.start("p", "c")
+        await asyncio.sleep(1)
+        diary.errors["not c (c!)"] = [OSError("down")] * 100
+        await world.coordinator.roll_back("c", "ada")
+        await asyncio.sleep(1)
+    flows, walk = walks(True)
+    async with Process(world, flows):
+        await asyncio.sleep(1)
+        await walk.start("q", "d")
+        await world.send("q", "go", None)
+        await asyncio.sleep(5)
+    diary.errors.clear()
+    await world.coordinator.retry("c", "ada")
+    async with Process(world, walks(False)[0]):
+        await world.send("p", "go", None)
+        await asyncio.sleep(10)
+        assert "go on without a slot" in await world.attention("c")
+        await world.coordinator.retry("c", "ada")
+        await asyncio.sleep(5)
+    assert await world.status("c") == "failed"
+
+
 async def nothing() -> None: ...
 
 

@@ -477,12 +477,12 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
 
-def retry(run: Run) -> Decision:
+def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff.
 
-    A rollback that would wait forever leaves its queue: a cancel, which ends other deadlocks, came already.
+    A rollback in a deadlock leaves its queue: a cancel, which ends other deadlocks, came already.
     """
-    if run.is_aborting and run.is_flagged:
+    if run.is_aborting and is_deadlocked:
         run = _unqueued(run)
     return ask_owner(run, Entry("retry"))
 
