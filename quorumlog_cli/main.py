@@ -105,6 +105,9 @@ _COMMANDS: Final = {
 
 COMMAND_NAMES: Final = (*_SERVERS, *chain.from_iterable(_COMMANDS.values()))
 
+_IMPORTING_USER_CODE: Final = ("outbox", "tx")
+"""The commands that import what an argument names as MODULE:NAME."""
+
 _GLOBAL_OPTIONS_WITH_VALUE: Final = frozenset(
     {
         "--endpoints",
@@ -125,10 +128,10 @@ _GLOBAL_OPTIONS_WITH_VALUE: Final = frozenset(
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status. No mistake of a user causes a traceback."""
     occupy_standard_streams()
-    if argv is None:  # otherwise the process belongs to the caller
-        configure_grpcio()
     args_given = as_options(list(sys.argv[1:] if argv is None else argv))
     command = command_in(args_given)
+    if argv is None:  # otherwise the process belongs to the caller
+        configure_grpcio(imports_user_code=command in _IMPORTING_USER_CODE)
     name = f"quorumlog {command}" if command else "quorumlog"
     try:
         args = build_parser(command).parse_args(args_given)
