@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import argparse
+import time
+from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvstore.checking.history import History, Operation, Put
+from quorumlog_cli.history.calls import perform
+from quorumlog_cli.history.rpc import Rpc
 from tests.soak import kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly
 from tests.support.cluster import wires
 from tests.support.cluster.cluster import LocalCluster, started
+from tests.support.cluster.judge import Judge
 from tests.support.cluster.lagging_member import SMALL_LOG
 
 pytestmark = pytest.mark.slow
@@ -35,6 +42,25 @@ async def test_a_round_finds_a_write_lost_in_an_earlier_one(tmp_path: Path) -> N
         before[b"lost"] = kv._replace(key=b"lost")
         with pytest.raises(AssertionError, match="the history is wrong"):
             await rounds.run(2)
+
+
+@pytest.mark.parametrize("is_duplicate", [False, True])
+async def test_a_write_of_unknown_outcome_may_take_effect_once_in_the_next_part(
+    tmp_path: Path, is_duplicate: bool
+) -> None:
+    async def deliver() -> None:
+        async with Rpc(cluster.members[0].endpoint) as rpc:
+            await perform(rpc, replace(write), 60)
+
+    write = Operation(0, 0, "n1", Put(b"key", b"value"), time.monotonic_ns())
+    with LocalCluster(tmp_path / "data", size=1) as cluster:
+        judge = Judge(await started(cluster), History([write]))
+        if is_duplicate:
+            await deliver()
+        await judge.check()
+        await deliver()
+        with pytest.raises(AssertionError, match="explained by no call") if is_duplicate else nullcontext():
+            await judge.check()
 
 
 async def figures_of(tmp_path: Path, module: str, *arguments: str) -> dict[str, Any]:

@@ -7,11 +7,12 @@ linearizable, and all members must be equal.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from kvstore.checking.history import History, Operation, Range, RangeResult
+from kvstore.checking.history import History, Operation, Range, RangeResult, written_values
 from kvstore.checking.history_file import save_history
 from kvstore.checking.history_timeline import draw
 from kvstore.checking.linearizability import check_linearizable
@@ -42,6 +43,8 @@ class Judge:
         """The number of calls whose outcome is unknown."""
         self.undecided = 0
         """The number of parts in which the search for an order reached its limit."""
+        self._pending: list[Operation] = []
+        """The writes of the part before that may still take effect, such as one that TCP retransmits."""
 
     @property
     def revision(self) -> int:
@@ -66,6 +69,8 @@ class Judge:
             history.operations.append(last)
             missing = missing_revisions(history.operations, first_revision=history.first_revision)
             records = await patiently(lambda: past(rpc, missing), "the past is told")
+        self.unknown += history.count("info")
+        history.operations[:0], self._pending = self._pending, _pending(history.operations, records)
         violations = check_revisions(
             history.operations,
             first_revision=history.first_revision,
@@ -84,9 +89,18 @@ class Judge:
         for index in learners:
             await _verify_learner(cluster, index, voters[0], last.revision)
         self.acknowledged += sum(one.is_applied_write and not one.error for one in history.operations)
-        self.unknown += history.count("info")
         assert isinstance(last.result, RangeResult)
         self.history = History(first_revision=last.revision, initial={kv.key: kv for kv in last.result.kvs})
+
+
+def _pending(
+    operations: Sequence[Operation], records: Mapping[int, Mapping[bytes, bytes | None]]
+) -> list[Operation]:
+    """Return the writes of unknown outcome whose values were not stored, with ids that no other call has."""
+    stored = {value for changes in records.values() for value in changes.values()}
+    unknown = (one for one in operations if one.outcome == "info" and not isinstance(one.request, Range))
+    pending = (one for one in unknown if not written_values([one.request]) & stored)
+    return [replace(one, id=-number, process=-number) for number, one in enumerate(pending, start=2)]
 
 
 async def verify(cluster: LocalCluster, history: History) -> None:
