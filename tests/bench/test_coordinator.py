@@ -281,9 +281,10 @@ def test_an_application_that_ends_is_told() -> None:
 @pytest.mark.slow
 def test_real_nodes_run_a_tiny_load(tmp_path: Path) -> None:
     report = tmp_path / "report.json"
-    options = ["--model", *MODELS, WORKFLOW, "--in-flight", "2", "--count", "5", "--json", str(report)]
+    # CPU time is counted in ticks of 10 ms, and a few transactions may take less than one.
+    options = ["--model", *MODELS, WORKFLOW, "--in-flight", "2", "--count", "100", "--json", str(report)]
     assert coordinator.main(options) == 0
     for point in json.loads(report.read_text())["points"]:
         figures = point["rounds"][0]["figures"]["quorumlog"]
-        assert figures["ok"] == 5
+        assert figures["ok"] == 100
         assert figures["cpu_us"]["system"] >= figures["cpu_us"]["busiest"] > 0
