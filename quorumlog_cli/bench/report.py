@@ -14,7 +14,7 @@ from quorumlog_cli.bench.results import Result, Row
 from quorumlog_server.compiled import local_remedy
 
 SCHEMA: Final = "quorumlog-bench-suite/1"
-GRPCIO_SLOWDOWN: Final = 10
+GRPCIO_SLOWDOWN: Final = 5
 """How much lower the rate of puts is without the compiled modules. docs/benchmarks.md has the figures."""
 
 _ROW: Final = "{:<13}  {:>9}  {:>10}  {:>16}  {:>7}  {:>7}  {:>6}  {:>13}"

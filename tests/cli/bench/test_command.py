@@ -232,7 +232,7 @@ def test_each_reason_to_distrust_the_figures_is_a_warning() -> None:
     (memory,) = report.setup_warnings({"disk": {"file_system": "tmpfs"}}, None)
     assert "not on a disk" in memory
     (slow,) = report.setup_warnings(ON_DISK, "it was not compiled")
-    assert "it was not compiled" in slow and "10 times slower" in slow and local_remedy() in slow
+    assert "it was not compiled" in slow and "5 times slower" in slow and local_remedy() in slow
     (short,) = report.run_warnings(settings(delay_ms=100), [row(result())])
     assert "--duration 16s" in short
     (short,) = report.run_warnings(settings(duration_s=0.2), [row(result())])
