@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from raft import Node, NodeId
@@ -18,17 +20,26 @@ class HeldWorker(ThreadWorker):
     held_from: Callable[[], bool] | None = None
     """Asked before each job: from the first on for which it is true, all are kept back."""
 
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._reports: deque[Callable[[], None]] = deque()
+
     def submit(self, job: Job, done: Done) -> None:
         if self.held_from is not None and self.held_from():
             self.held, self.held_from = True, None
 
         def report(result: Any, error: BaseException | None) -> None:
-            if self.held:
-                asyncio.get_running_loop().call_later(0.005, report, result, error)
-            else:
-                done(result, error)
+            self._reports.append(partial(done, result, error))
+            self._report_oldest()
 
         super().submit(job, report)
+
+    def _report_oldest(self) -> None:
+        """Like a real worker, report in the order of the jobs. The log stops its node otherwise."""
+        if self.held:
+            asyncio.get_running_loop().call_later(0.005, self._report_oldest)
+        else:
+            self._reports.popleft()()
 
 
 async def start_held(cluster: Cluster, node_id: NodeId) -> tuple[Node, HeldWorker]:
