@@ -35,7 +35,7 @@ class HeldWorker(ThreadWorker):
         super().submit(job, report)
 
     def _report_oldest(self) -> None:
-        """Like a real worker, report in the order of the jobs. The log stops its node otherwise."""
+        """Report the oldest result once `held` is false. The log needs results in the order of its jobs."""
         if self.held:
             asyncio.get_running_loop().call_later(0.005, self._report_oldest)
         else:
