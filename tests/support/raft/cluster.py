@@ -238,11 +238,14 @@ class Shelves(Cluster):
         self.added.update(names)
 
     async def cut(self, node_id: NodeId, beyond: int) -> None:
-        """Apply commands until the log of `node_id` starts after entry `beyond`."""
+        """Apply commands until the log of `node_id` starts after entry `beyond`. Its leader proposes them: a
+        follower may fall behind and install a snapshot, which leaves the outcome of its proposals unknown."""
         node = self.nodes[node_id]
         while node.status().first_index <= beyond + 1:
             self.machine(node_id).wants_flush = True
-            await self.add(100, node)
+            leader = await until(lambda: node.status().leader, "it knows a leader")
+            await self.add(100, self.nodes[leader])
+            await node.read_barrier(timeout_s=20)
 
     async def same_everywhere(self) -> None:
         await self.applied_everywhere()
