@@ -54,7 +54,7 @@ async def test_a_snapshot_follows_a_failed_checkpoint_without_a_backoff(tmp_path
             await cluster.same_everywhere()
             await until(lambda: stats.snapshots_sent == sent, "the sender has its result")  # noqa: B023
             assert machine.opened == (["checkpoint", "snapshot"] if fault else ["checkpoint"])
-            assert all(source.closed for source in machine.sources)
+            await until(lambda: all(each.closed for each in machine.sources), "all are closed")  # noqa: B023
 
 
 @pytest.mark.parametrize(

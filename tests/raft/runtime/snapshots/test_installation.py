@@ -146,10 +146,9 @@ async def test_a_snapshot_sent_during_an_installation_has_the_right_term(
         await cluster.stop(1)
         assert all(future.exception() for future in tail)
         leader = await cluster.leader()
-        # As many entries as it takes for the log to lose what node 1 needs, and fewer than node 1 has.
-        while cluster.nodes[leader].status().first_index <= 30:
-            cluster.machine(leader).wants_flush = True
-            await cluster.add(20, cluster.nodes[leader])
+        # The log loses what node 1 needs, and stays shorter than that of node 1.
+        await cluster.add(20, cluster.nodes[leader])
+        await cluster.nodes[leader].compact_log(timeout_s=60)
         assert cluster.nodes[leader].status().last_index < length
         network.pipe_fault = lambda _, to, __: to == 1
         node, worker = await start_held(cluster, 1)

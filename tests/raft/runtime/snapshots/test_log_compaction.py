@@ -250,7 +250,8 @@ async def test_a_limit_that_is_raised_at_run_time_holds_although_no_member_needs
     async with Shelves(tmp_path) as cluster:
         node = cluster.nodes[1]
         node.keep_log(1 << 20)
-        for _ in range(8):
+        for count in range(8):
             cluster.machine(1).wants_flush = True
             await cluster.add(100)
-        assert node.stats.flushes > 1 and node.status().first_index == 1
+            await until(lambda count=count: node.stats.flushes > count, "a flush, which may cut the log")
+        assert node.status().first_index == 1
