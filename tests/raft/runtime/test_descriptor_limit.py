@@ -11,7 +11,9 @@ import psutil
 import pytest
 
 import raft
+from raft.core.messages import StateReport
 from raft.storage import OsDisk, descriptors
+from raft.transport.memory_network import DROP
 from tests.raft.runtime.job_cluster import Jobs, new
 from tests.support.raft.cluster import until
 
@@ -51,8 +53,12 @@ async def test_a_diverged_state_is_replaced_at_the_limit(tmp_path):
             with pytest.raises(raft.Refused):
                 await cluster.write(node_id, "unknown")
         with at_the_limit():
+            # A member that learns of the refusal before it applies the command does not diverge.
+            cluster.network.fault = lambda each: DROP if isinstance(each, StateReport) and each.to == 3 else 0
             with pytest.raises(raft.Refused):
                 await cluster.write(1, "urgent", "fire")
+            await until(lambda: "fire" in cluster.machines[3].state, "it has applied the command")
+            cluster.network.fault = None
             await until(lambda: cluster.nodes[3].stats.snapshots_installed, "the state is replaced")
         assert await cluster.read(3) == []
 
