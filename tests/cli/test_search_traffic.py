@@ -6,16 +6,18 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.client import LeaseStatus
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search import partitions, slow
-from quorumlog_cli.testing.search.cases import cases_at
+from quorumlog_cli.testing.search.cases import Case, cases_at
 from quorumlog_cli.testing.search.events import Events
 from quorumlog_cli.testing.search.injector import Injector
 from quorumlog_cli.testing.search.search import Options
 from quorumlog_cli.testing.search.timeline import Timeline
+from tests.support.kvstore.helpers import until
 
 
 def request(method, **fields):
@@ -28,7 +30,9 @@ def sent(request):
 
 def exchange(request, port=1):
     conversation = Mock(node_port=port, splice=Mock(is_torn=False))
-    return Mock(request=request, conversation=conversation, is_awaited=True, deliver=AsyncMock())
+    return Mock(
+        request=request, sent=sent(request), conversation=conversation, is_awaited=True, deliver=AsyncMock()
+    )
 
 
 def response(request, revision=0):
@@ -55,6 +59,31 @@ async def test_the_holder_of_a_lock_loses_its_lease_first_whoever_renews_first(o
     cases = [case for case, _ in cases_at(events, events, size=1, timeout_s=60, kinds=["expired lease"])]
     assert [each.request.leases for case in cases for each in events if case.is_at(each)] == [{7}, {3}, {5}]
     assert str(cases[0]) == "lease_keep_alive:attached:1:expired-lease"
+
+
+@pytest.mark.parametrize(
+    ("case", "held"),
+    [("lease_keep_alive:1:expired-lease", request("LeaseKeepAlive", ID=7)), ("put:1:late-request", PUT)],
+)
+@pytest.mark.parametrize("blocks_loop", [False, True])
+async def test_a_block_waits_for_the_lookup_of_leases_unless_it_blocks_a_loop(case, held, blocks_loop):
+    cluster = Mock(_members=lambda: [Mock(client_port=1)], _recorder=Mock(start_revision=1, exempt={}))
+    listed = asyncio.get_running_loop().create_future()
+    store = AsyncMock(lease_list=Mock(return_value=listed))
+    store.lease_status.return_value = LeaseStatus(7, 1000, 1000, ())
+    injector = Injector(cluster, store, Case.parse(case), Options(), ())
+    injector.is_armed = True
+    own = exchange(held)
+    injecting = asyncio.create_task(injector.before_request(own))
+    await until(lambda: store.lease_list.called or injecting.done())
+    entering = asyncio.create_task(injector.pause(blocks_loop=blocks_loop))
+    if blocks_loop:
+        await until(entering.done)
+    listed.set_result([7])
+    await injecting
+    assert bool(injector.injected_at) == own.hold.called == (not entering.done()) == (not blocks_loop)
+    await injector.end()
+    await entering
 
 
 def test_a_block_hides_only_the_events_of_its_own_watches_and_only_while_it_lasts():

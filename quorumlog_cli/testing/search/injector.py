@@ -80,6 +80,9 @@ class Injector(Interceptor):
         self._unanswerable: dict[Exchange, Event] = {}
         self._lasting: asyncio.Task[None] | None = None
         """Ends a fault that lasts for some time."""
+        self._preparing = asyncio.Lock()
+        """Held while the leases of a fault are looked up. A block of `without_faults` that is open afterwards
+        prevents the fault. So the block waits for the lookup, unless that would stall an event loop."""
 
     async def end(self) -> None:
         """Cut the fault short, and add its step to each call."""
@@ -107,6 +110,9 @@ class Injector(Interceptor):
     async def pause(self, *, blocks_loop: bool) -> None:
         if blocks_loop:
             await asyncio.sleep(next(self._planned_stalls_s, 0))
+        else:
+            async with self._preparing:
+                pass
         began_s, waited_s = time.monotonic(), 0.0
         if self.fault is not None:
             self.fault.begin_checks()
@@ -226,14 +232,8 @@ class Injector(Interceptor):
                 if self.is_armed and not self.omission:
                     exchange.conversation.reset()
             case "late request" | "expired lease":
-                leases = await self._leases(event, exchange)
-                if leases and self.is_armed and not self.events.pauses:
-                    self.fault = (
-                        LateRequest(self._store, exchange, leases, self._timeline)
-                        if case.kind == "late request"
-                        else ExpiredLease(self._store, exchange, leases[0], self._timeline, self._renewed_s)
-                    )
-                    self._start(event, self.fault.run())
+                async with self._preparing:
+                    await self._hold_until_expiry(case, event, exchange)
             case "slow request" | "abandoned write":
                 slow = SlowRequest if case.kind == "slow request" else AbandonedWrite
                 self.fault = slow(exchange, self._hold_s, self._timeline)
@@ -244,6 +244,16 @@ class Injector(Interceptor):
                 await self._cut(event, Partition(self.cluster, self._timeline, case.side, self._partition_s))
             case "partition":
                 self.omission = "the cluster has too few nodes for this partition"
+
+    async def _hold_until_expiry(self, case: Case, event: Event, exchange: Exchange) -> None:
+        leases = await self._leases(event, exchange)
+        if leases and self.is_armed and not self.events.pauses:
+            self.fault = (
+                LateRequest(self._store, exchange, leases, self._timeline)
+                if case.kind == "late request"
+                else ExpiredLease(self._store, exchange, leases[0], self._timeline, self._renewed_s)
+            )
+            self._start(event, self.fault.run())
 
     async def _cut(self, event: Event, fault: NetworkFault) -> None:
         self.fault = fault
