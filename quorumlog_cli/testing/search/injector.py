@@ -80,9 +80,8 @@ class Injector(Interceptor):
         self._unanswerable: dict[Exchange, Event] = {}
         self._lasting: asyncio.Task[None] | None = None
         """Ends a fault that lasts for some time."""
-        self._preparing = asyncio.Lock()
-        """Held while the leases of a fault are looked up. A block of `without_faults` that is open afterwards
-        prevents the fault. So the block waits for the lookup, unless that would stall an event loop."""
+        self._lease_lookup = asyncio.Lock()
+        """Held while a late request or an expired lease looks up the leases that it will let expire."""
 
     async def end(self) -> None:
         """Cut the fault short, and add its step to each call."""
@@ -111,7 +110,9 @@ class Injector(Interceptor):
         if blocks_loop:
             await asyncio.sleep(next(self._planned_stalls_s, 0))
         else:
-            async with self._preparing:
+            # A fault is skipped if `without_faults` is open when its lookup ends, so let it begin first.
+            # A blocked event loop does not wait for that, since its healthy clients would lose their leases.
+            async with self._lease_lookup:
                 pass
         began_s, waited_s = time.monotonic(), 0.0
         if self.fault is not None:
@@ -232,7 +233,7 @@ class Injector(Interceptor):
                 if self.is_armed and not self.omission:
                     exchange.conversation.reset()
             case "late request" | "expired lease":
-                async with self._preparing:
+                async with self._lease_lookup:
                     await self._hold_until_expiry(case, event, exchange)
             case "slow request" | "abandoned write":
                 slow = SlowRequest if case.kind == "slow request" else AbandonedWrite
