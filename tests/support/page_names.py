@@ -42,9 +42,9 @@ reference/upgrading reference/workflow-api reference/workflow-testing
 reference/store-client store/keys
 reference/divergence reference/membership transactions/retries upgrades/from-0.1.0 upgrades/from-0.2.0
 upgrades/from-0.3.0 upgrades/from-0.4.0 upgrades/from-0.5.0 upgrades/from-0.6.0 upgrades/from-0.7.0
-upgrades/from-0.8.0 upgrades/from-0.9.0
+upgrades/from-0.8.0 upgrades/from-0.9.0 upgrades/from-0.10.0 transactions/kafka transactions/kafka.zh
 """
-"""The new pages of releases 0.6.0 to 0.11.0."""
+"""The new pages of releases 0.6.0 to 0.12.0."""
 
 _PAGES = (_WITHOUT_FOLDERS + _IN_FOLDERS + _ADDED_LATER).split()
 
