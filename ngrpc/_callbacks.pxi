@@ -262,6 +262,9 @@ cdef nghttp2_option* _new_options() except NULL:
         # When a server is slow, thousands of honest clients' calls are given up at once. Each reset stops the
         # work for its call, so it costs no more than the call did.
         nghttp2_option_set_stream_reset_rate_limit(options, 1 << 62, 1 << 62)
+    if &nghttp2_option_set_glitch_rate_limit is not NULL:
+        # The frames of those calls that were already on their way count as "glitches".
+        nghttp2_option_set_glitch_rate_limit(options, 1 << 62, 1 << 62)
     if &nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation is not NULL:
         # gRPC allows spaces at the ends of values.
         nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation(options, 1)

@@ -154,9 +154,12 @@ cdef extern from *:
     """
     /* Releases without these functions do not have these limits either. */
     void nghttp2_option_set_stream_reset_rate_limit(nghttp2_option*, uint64_t, uint64_t);
+    void nghttp2_option_set_glitch_rate_limit(nghttp2_option*, uint64_t, uint64_t);
     void nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation(nghttp2_option*, int);
     #pragma weak nghttp2_option_set_stream_reset_rate_limit
+    #pragma weak nghttp2_option_set_glitch_rate_limit
     #pragma weak nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation
     """
     void nghttp2_option_set_stream_reset_rate_limit(nghttp2_option*, uint64_t, uint64_t)
+    void nghttp2_option_set_glitch_rate_limit(nghttp2_option*, uint64_t, uint64_t)
     void nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation(nghttp2_option*, int)

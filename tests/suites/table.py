@@ -42,6 +42,7 @@ SUITES: Final = {
     "raft": Suite(
         tests="raft/ raft_simulator/ mixed_programs/ ngrpc/",
         sources="raft/ ngrpc/",
+        needs="nghttp2",
     ),
     "explorer": simulations(tests="explorer/", sources="raft/core/"),
     "store": Suite(
