@@ -16,7 +16,9 @@ from quorumlog.outbox.brokers.kafka_reader import KafkaReader
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
 from tests.library.outbox.brokers import Broker, aio_pika, broker, declare, on_brokers
 from tests.library.outbox.kafka_broker import kafka
+from tests.library.outbox.network import Proxy
 from tests.support.outbox_producer import until
+from tests.support.relay import Splice
 from tests.support.servers.kafka import Kafka
 
 __all__ = ["broker"]
@@ -183,24 +185,29 @@ async def publish(broker: Broker, *messages: Any) -> None:
 
 
 @on_brokers("classic")
-async def test_rabbitmqs_headers(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rabbitmqs_headers(broker: Broker) -> None:
     reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60, "id")
     named = aio_pika.Message(b"1", headers={"id": 7, "message-key": "ann", "type": "sold"})
     await publish(broker, named, aio_pika.Message(b"2", message_id="b"))
     async with reader.subscribe():
         first, second = await take(reader, 2)
     assert first == Record(b"7", b"ann", b"1", {"type": "sold"})
-    assert "no readable header 'id'" in second.problem and "stream" not in caplog.text
+    assert "no readable header 'id'" in second.problem
 
 
 @on_brokers("stream")
-async def test_a_rabbitmq_stream(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
-    reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60)
+async def test_a_stream_is_refused_until_a_queue_replaces_it(broker: Broker) -> None:
+    reader, name = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60), broker.url.split("//")[1]
+    with pytest.raises(ValueError, match=f"{name} is a stream"):
+        async with reader.subscribe():
+            pass
+    assert reader.problem
+    async with await aio_pika.connect(broker.server.url) as connection:
+        await (await connection.channel()).queue_delete(name)
+    await declare(broker.server, name, "quorum")
+    await publish(broker, aio_pika.Message(b"1", headers={"x-stream-offset": 7}))  # as a shovel leaves it
     async with reader.subscribe():
-        for _ in range(2):
-            await publish(broker, aio_pika.Message(b"1"))
-            await take(reader, 1)
-    assert caplog.text.count("Use a quorum queue") == 1
+        assert await numbers_up_to(1, reader) == [1] and not reader.problem
 
 
 @pytest.fixture
@@ -246,7 +253,7 @@ async def take_after_idling(broker: Broker, checks: list[str]) -> None:
         assert [record.body for record in await taking] == [b"1"]
 
 
-@on_brokers("classic", "quorum", "single", "stream")
+@on_brokers("classic", "quorum", "single")
 async def test_an_idle_reader_keeps_its_subscription(broker: Broker, checks: list[str]) -> None:
     await take_after_idling(broker, checks)
 
@@ -263,3 +270,39 @@ async def test_a_reader_that_may_not_ask_about_its_queue(
 
     monkeypatch.setattr(aiormq.Channel, "queue_declare", refused)
     await take_after_idling(broker, checks)
+
+
+class SlowLink(Proxy):
+    """Carries 1 MB a second from the broker."""
+
+    async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
+        if not is_outward:
+            await asyncio.sleep(len(data) / 1e6)
+        await super().hold(splice, data, is_outward=is_outward)
+
+
+def reader_behind(link: Proxy, broker: Broker) -> RabbitMqReader:
+    """Return a reader that takes its connection for dead after 6 s of silence."""
+    return RabbitMqReader(f"amqp://guest:guest@127.0.0.1:{link.port}/?heartbeat=1", broker.url, 60)
+
+
+@on_brokers("quorum")
+@pytest.mark.usefixtures("checks")
+async def test_a_backlog_on_a_slow_link_is_read_as_it_arrives(broker: Broker) -> None:
+    await publish(broker, *(aio_pika.Message(b"%-200000d" % number) for number in range(40)))
+    async with SlowLink(broker.server.port) as link:
+        reader = reader_behind(link, broker)
+        async with reader.subscribe():
+            reader._timeout_s = 0
+            assert 39 not in await numbers_up_to(1, reader)
+            await numbers_up_to(39, reader)
+
+
+@on_brokers("classic")
+async def test_a_dead_connection_ends_the_subscription(broker: Broker) -> None:
+    async with Proxy(broker.server.port) as link:
+        reader = reader_behind(link, broker)
+        with pytest.raises(ConnectionError):
+            async with reader.subscribe():
+                link.black_hole()
+                await take(reader, 1)

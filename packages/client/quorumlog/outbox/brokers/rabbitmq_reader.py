@@ -8,14 +8,16 @@ quorum queues ignore that flag, and queues with a single active consumer refuse 
 The broker does not always say that a subscription has ended. While RabbitMQ 4 starts, it already accepts
 clients, but takes its classic queues for crashed. If one is deleted then, its subscribers are not told, and
 stay attached to a queue that has no name any more. So an idle reader asks about its queue.
+
+Once it subscribes, no request has a timeout. On a slow link an answer waits behind the prefetched messages,
+and closing the connection would count against the delivery limit of each. Heartbeats end a dead connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Any, Final
 
 from ..destinations import RABBITMQ_KEY_HEADER, exchange_and_key
@@ -30,10 +32,8 @@ _CHECK_S: Final = 1.0
 _MISSES_MAX: Final = 5
 """After this many checks in a row without a subscriber, the subscription is gone. One proves nothing, since a
 quorum queue also reports none while its leader does not answer."""
-_STREAM_HEADER: Final = "x-stream-offset"
-"""RabbitMQ adds it to what it delivers from a stream. AMQP has no request for the type of a queue."""
-
-logger = logging.getLogger("quorumlog.outbox")
+_PRIORITY: Final = "x-priority"
+"""An argument of a subscription that queues accept, and streams refuse. AMQP has no request for the type."""
 
 
 class RabbitMqReader:
@@ -54,7 +54,6 @@ class RabbitMqReader:
         self._arrived: asyncio.Queue[Any] = asyncio.Queue()
         """Messages, at most as many as the prefetch count."""
         self._last_tag = 0
-        self._has_warned_of_stream = False
 
     @asynccontextmanager
     async def subscribe(self) -> AsyncIterator[None]:
@@ -71,11 +70,11 @@ class RabbitMqReader:
             self._channel = channel
             async with asyncio.timeout(self._timeout_s):
                 await channel.basic_qos(prefetch_count=2 * BATCH_RECORDS_MAX)
-                await channel.basic_consume(self._queue, self._arrived.put)
                 self._check = _SubscriptionCheck(await connection.channel(publisher_confirms=False))
-                await self._check.run(self._queue)
+            await self._consume()
             self.problem = ""
-            yield
+            with closing(self._check):
+                yield
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise
@@ -91,28 +90,34 @@ class RabbitMqReader:
             batch.append(self._arrived.get_nowait())
             size += len(batch[-1].body)
         self._last_tag = batch[-1].delivery.delivery_tag
-        records = list(map(self._record, batch))
-        if _STREAM_HEADER in records[0].headers and not self._has_warned_of_stream:
-            self._has_warned_of_stream = True
-            logger.warning(
-                "the queue %s delivers messages of a stream. From a stream, a consumer gets only what arrives"
-                " while it is connected, and misses the rest. Use a quorum queue or a classic one",
-                self._queue,
-            )
-        return records
+        return list(map(self._record, batch))
 
     async def acknowledge(self) -> None:
-        async with asyncio.timeout(self._timeout_s):
-            await self._channel.basic_ack(self._last_tag, multiple=True)
+        await self._channel.basic_ack(self._last_tag, multiple=True)
+
+    async def _consume(self) -> None:
+        """Start the deliveries, unless the queue is a stream."""
+        from aiormq import ChannelPreconditionFailed
+
+        try:
+            await self._channel.basic_consume(self._queue, self._arrived.put, arguments={_PRIORITY: 0})
+        except ChannelPreconditionFailed as error:
+            if _PRIORITY not in str(error):
+                raise
+            raise ValueError(
+                f"{self._queue} is a stream, of which a consumer would miss what arrives while it is not"
+                " connected. Nothing was read. Replace it with a quorum queue or a classic one"
+            ) from None
 
     async def _next(self) -> Any:
         while self._is_subscribed():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
-                    return await self._arrived.get()
+                    message = await self._arrived.get()
+                self._check.misses = 0
+                return message
             if self._is_subscribed():
-                async with asyncio.timeout(self._timeout_s):
-                    await self._check.run(self._queue)
+                self._check.poll(self._queue)
         raise ConnectionError("the connection was closed, or the queue was deleted")
 
     def _is_subscribed(self) -> bool:
@@ -155,9 +160,20 @@ class _SubscriptionCheck:
         self._channel = channel
         """Not that of the subscription, because the broker closes a channel on which it refuses a request."""
         self._is_allowed = True
-        self._counts_subscribers = False
-        """Whether the queue has ever reported one. A stream does not."""
-        self._misses = 0
+        self._running: asyncio.Task[None] | None = None
+        self.misses = 0
+
+    def poll(self, queue: str) -> None:
+        """Raise what the last check has found, and start the next. Reading does not wait for its answer."""
+        if self._running:
+            if not self._running.done():
+                return
+            self._running.result()
+        self._running = asyncio.create_task(self.run(queue))
+
+    def close(self) -> None:
+        if self._running and not self._running.cancel() and not self._running.cancelled():
+            self._running.exception()  # or asyncio would log it
 
     async def run(self, queue: str) -> None:
         """Raise an exception if the queue is missing, or has lost all its subscribers."""
@@ -170,11 +186,8 @@ class _SubscriptionCheck:
         except ChannelAccessRefused:  # RabbitMQ 4.2.6 and 4.3.0 require the permission to configure the queue
             self._is_allowed = False
             return
-        if answer.consumer_count:
-            self._counts_subscribers, self._misses = True, 0
-        elif self._counts_subscribers:
-            self._misses += 1
-        if self._misses >= _MISSES_MAX:
+        self.misses = 0 if answer.consumer_count else self.misses + 1
+        if self.misses >= _MISSES_MAX:
             raise ConnectionError("the subscription is gone: the queue may have been replaced")
 
 
