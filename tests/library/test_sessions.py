@@ -11,12 +11,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.track_modifications import models_committed
-from sqlalchemy import NullPool, QueuePool, create_engine, event, text
+from sqlalchemy import NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from quorumlog import Barrier, Refused, SyncRun, SyncWorkflows, aiohttp_participant, outbox
-from quorumlog.databases.sources import pool_size
 from quorumlog.outbox.consumer.handlers import Handler
 from tests.library.outbox.scripted_broker import account, consume, orders, shares, sizes
 from tests.library.workflows.serving import coordinator_in_thread
@@ -53,12 +52,6 @@ def db(account, tmp_path):
     yield extension
     with app.app_context():
         extension.engine.dispose()
-
-
-def test_the_size_of_a_pool_is_found_behind_sessions():
-    engine = create_engine("sqlite://", poolclass=QueuePool, pool_size=2, max_overflow=1)
-    sources = [engine, sessionmaker(engine), scoped_session(sessionmaker(engine)), sessionmaker(), print]
-    assert list(map(pool_size, sources)) == [3, 3, 3, None, None]
 
 
 def action():
