@@ -60,6 +60,21 @@ async def test_callers_learn_of_it_and_workflows_do_not(caplog) -> None:
 
 
 @virtually
+async def test_a_caller_is_not_told_that_a_workflow_elsewhere_had_no_effect() -> None:
+    world, flows, other = GuardedWorld(), Workflows("shop"), Workflows("shop", patience_s=600)
+
+    async def slow(run: Run) -> None:
+        await run.step(asyncio.sleep, 60)
+
+    there, here = flows.workflow(slow), other.workflow(slow)
+    async with Process(world, flows), Process(world, other):
+        await there.start("g")
+        asyncio.get_running_loop().call_later(5, setattr, world, "is_revoked", True)
+        with pytest.raises(OutcomeUnknown, match=r"it goes on.*401"):
+            await here.run("g")
+
+
+@virtually
 async def test_a_refused_retry_does_not_say_that_the_request_had_no_effect(monkeypatch) -> None:
     replies = [Reply(503, "no majority"), Reply(401, "send a token")]
 

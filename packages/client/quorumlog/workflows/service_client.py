@@ -43,7 +43,7 @@ from .arguments import (
 from .branches import Branch
 from .callers import current_caller
 from .child_calls import ChildCall
-from .connection import Answer, Connection, Home, Transport, rejection
+from .connection import AccessDenied, Answer, Connection, Home, Transport, rejection
 from .journal import Ended
 from .options import Limits
 from .places import Places
@@ -177,12 +177,17 @@ class ServiceClient:
             return await self._until_ended(call.gid, partial(self.ask_to_start, call))
 
     async def _until_ended(self, gid: str, ask: Callable[[], Awaitable[Answer]]) -> Ended:
-        while (answer := await ask())["is"] != "ended":
+        answer = await ask()
+        while answer["is"] != "ended":
             read_ack(answer.get("ack"), gid)
             if answer.get("trouble"):
                 raise NeedsAttention(gid, answer["trouble"])
             if ended := await self.wait(gid):
                 return ended
+            try:
+                answer = await ask()
+            except AccessDenied as error:  # it would say that the workflow was not started
+                raise OutcomeUnknown(gid, f"it goes on, but waiting for it was refused: {error}") from None
         return Ended.of(answer)
 
     def _child(self, gid: str) -> ChildCall | None:
