@@ -20,6 +20,10 @@ class Unauthenticated(Denied):
     """The request has no token, or an unknown one."""
 
 
+class NoTokenFile(Unauthenticated):
+    """The store would refuse the client, and this node has no tokens by which it could admit it."""
+
+
 class Forbidden(Denied):
     """The request is never allowed, or its token has the wrong role or is bound to another service."""
 

@@ -6,7 +6,7 @@
 # 127.0.0.1:36789, :36799 and :36809. Transactions call services on this machine at host.docker.internal.
 #
 # Whoever is in the network of these containers can read and write everything: that is what QUORUMLOG_INSECURE
-# allows.
+# allows. After `quorumlog auth enable`, transactions need tokens: see `quorumlog manual security`.
 
 name: quorumlog
 

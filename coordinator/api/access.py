@@ -1,11 +1,11 @@
 """Access control: a request needs a bearer token with its route's role. If no tokens are configured, the
-API is open to everybody who can reach the port, which is on loopback unless `--insecure` is given."""
+API is as open as the store that has its records, and no more."""
 
 from __future__ import annotations
 
 import re
 from base64 import b64decode
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -13,14 +13,18 @@ from functools import lru_cache, partial
 from hashlib import sha256
 from hmac import compare_digest
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, TypeAlias
 
 from coordinator.api.messages import Request
-from coordinator.errors import Forbidden, Unauthenticated
+from coordinator.errors import Forbidden, NoTokenFile, Unauthenticated
 from coordinator.scope import UNBOUND, Scope
 from kvstore.text.words import unquoted
 
 _HOST: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](:\d*)?|(?P<name>[^:\[\]]+)(:\d*)?")
+
+StoreRequirement: TypeAlias = Callable[[bool], str]
+"""Takes `Request.is_tls`. Returns what the store requires and such a client has not shown, as in "a login";
+"" if there is nothing."""
 
 
 class Role(StrEnum):
@@ -48,12 +52,14 @@ class Token:
 class Access:
     """Authenticates and authorizes a request before its body is read."""
 
-    def __init__(self, tokens: Sequence[Token], names: Iterable[str]) -> None:
-        """Without `tokens`, everybody who can reach the port may do everything; it is on loopback unless
-        `--insecure` is given. Later changes of `tokens` take effect, but never open the API. `names` are
-        additional host names of this server."""
+    def __init__(
+        self, tokens: Sequence[Token], names: Iterable[str], store_requires: StoreRequirement | None = None
+    ) -> None:
+        """Without `tokens`, a client may do everything, unless the store requires more of it. Later changes
+        of `tokens` take effect, but never open the API. `names` are additional host names of this server."""
         self._tokens = tokens
         self._needs_token = bool(tokens)
+        self._store_requires = None if tokens else store_requires
         self._is_own = lru_cache(maxsize=64)(partial(_is_own, frozenset(name.lower() for name in names)))
 
     def admit(self, request: Request, role: Role | None) -> str:
@@ -71,6 +77,8 @@ class Access:
             # Cross-site request forgery: any web page can make a visitor's browser send requests here, with
             # the rights of this machine or user. The page cannot read the responses, but they take effect.
             raise Forbidden("a page of another site may not change anything here")
+        if role is not None:
+            self.check_store(request)
         if self._needs_token:
             _check_role(token, role)
         elif request.is_tls or self._is_own(headers.get("host", "")):
@@ -82,6 +90,19 @@ class Access:
             # Nor does it with TLS: the certificate is not valid for the page's name.
             raise Forbidden("the Host header has neither an address nor a name that this server was given")
         return request.caller
+
+    @property
+    def follows_store(self) -> bool:
+        """Whether the store's state decides who is admitted."""
+        return self._store_requires is not None
+
+    def check_store(self, request: Request) -> None:
+        """Raise NoTokenFile if admitting a request would make this port more open than the store."""
+        if self._store_requires and (required := self._store_requires(request.is_tls)):
+            raise NoTokenFile(
+                f"the store requires {required}, so the coordinator requires a token, but this node has "
+                "none. Restart it with --coordinator-token-file: see `quorumlog manual security`"
+            )
 
     def _token_of(self, request: Request) -> Token | None:
         digest = sha256(_given_token(request.headers.get("authorization", ""))).digest()

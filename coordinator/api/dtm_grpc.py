@@ -274,7 +274,7 @@ class GrpcServer:
 
 
 def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
-    """Set the headers of a request, and the address of its client."""
+    """Set the headers of a request, and what is known of its client."""
     headers: dict[str, str] = {}
     repeated = []
     for name, value in context.invocation_metadata() or ():
@@ -283,6 +283,7 @@ def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
         elif isinstance(value, str):
             headers[name] = value
     request.headers, request.repeated_headers = headers, repeated
+    request.is_tls = bool(context.auth_context())  # gRPC reveals TLS only by a client's certificate
     request.remote = context.peer().partition(":")[2].rpartition(":")[0].strip("[]")  # of ipv4:HOST:PORT
 
 

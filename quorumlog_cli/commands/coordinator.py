@@ -43,7 +43,7 @@ exit status:
 examples:
   quorumlog coordinator --store etcd://127.0.0.1:2379 --participant-allow 127.0.0.1
   quorumlog coordinator --store etcds://etcd1:2379,etcd2:2379,etcd3:2379 --store-cacert ca.pem \\
-    --store-user quorumlog --store-password-file password --participant-allow 10.1.0.0/16
+    --store-user quorumlog --store-password-file password --coordinator-token-file tokens
 """
 
 

@@ -20,7 +20,7 @@ from quorumlog_cli.doctor.reads import diagnose_read
 from quorumlog_cli.doctor.records import diagnose_records
 from quorumlog_cli.doctor.rejoining import diagnose_set_aside
 from quorumlog_cli.doctor.space import diagnose_space
-from quorumlog_cli.doctor.transactions import diagnose_transactions
+from quorumlog_cli.doctor.transactions import diagnose_closed, diagnose_transactions
 from quorumlog_cli.doctor.voters import diagnose_voters
 from quorumlog_server.compiled import CONSEQUENCE, MISSING_METRIC, general_remedy
 
@@ -183,6 +183,7 @@ def diagnose(facts: Facts) -> list[Finding]:
         *_clocks(facts),
         *_versions(facts),
         *_old_storage_format(facts),
+        *diagnose_closed({_name(facts, seen): seen.metrics for seen, _ in _answered(facts)}),
         *diagnose_transactions(facts),
         *diagnose_records(facts.unreadable),
     ]

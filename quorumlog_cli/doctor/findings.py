@@ -42,6 +42,7 @@ class Section(Enum):
     RESTORE = "operations/backup.md", "Restore"
     NO_CONTACT = "operations/troubleshooting.md", "Members cannot reach each other"
     CLIENT_TLS = "operations/security.md", "Clients"
+    TOKENS = "operations/security.md", "Access tokens"
     PEER_TLS = "operations/security.md", "Between members"
     CERTIFICATES = "operations/security.md", "New certificates"
     AUTHORITIES = "operations/security.md", "Rotate a CA"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Finding, Section
@@ -10,6 +10,21 @@ from quorumlog_cli.doctor.workers import diagnose_workers
 
 FAILING_S = 300.0
 """Once a service has been failing for this long, the transactions that wait for it need attention."""
+
+
+def diagnose_closed(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
+    """Yield a finding for the members whose coordinator lacks a token file. `metrics` are by member."""
+    closed = {name: each for name, each in metrics.items() if each.get("quorumlog_coordinator_closed")}
+    if closed:
+        yield Finding(
+            ", ".join(closed),
+            "the coordinator refuses its clients: the store requires a login or client certificates, and "
+            "there is no token file",
+            "Give your services tokens, and restart with --coordinator-token-file. If you use only the "
+            "store: --listen-coordinator-urls none",
+            Section.TOKENS,
+            is_urgent=any(each.get("quorumlog_transactions_unfinished") for each in closed.values()),
+        )
 
 
 def diagnose_transactions(facts: Facts) -> Iterator[Finding]:

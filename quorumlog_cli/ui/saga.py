@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import cache
 from typing import Any, Final
 
+from kvstore.text.words import plain
 from quorumlog import Coordinator
+from quorumlog.initiator import TOKEN_VARIABLE
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.ports import port_block
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import wait_until
+from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.demo.saga import TIMEOUT_S, Service, order
-from quorumlog_cli.tx.client import AskError, CoordinatorClient
+from quorumlog_cli.tx.client import AskError, CoordinatorClient, UnknownTransaction
 from quorumlog_cli.tx.story import is_over
 from quorumlog_cli.ui.commands import command_line
 from quorumlog_cli.ui.states import Json
@@ -40,6 +44,7 @@ class GuidedSaga:
         """Order three apples while the wallet is down. Return when the order is half done."""
         async with self._lock:
             await self.close()
+            await asyncio.to_thread(self._check_access)
             directory = self._running.enter_context(scratch_directory())
             stock = Service(directory, "stock", 10, _first_port())
             wallet = Service(directory, "wallet", 10, _first_port() + 1)
@@ -77,6 +82,17 @@ class GuidedSaga:
                 await asyncio.to_thread(self._client().intervene, gid, "stop", "its scenario was abandoned")
         await self._running.aclose()
 
+    def _check_access(self) -> None:
+        """Refuse to begin an order that this process could not follow."""
+        try:
+            self._client().transaction("order")
+        except AskError as error:
+            if error.exit_status is Exit.REFUSED and not isinstance(error, UnknownTransaction):
+                raise ClusterError(
+                    f"this saga needs a token with the role operate, in {TOKEN_VARIABLE} when the live view "
+                    f"starts. The coordinator has {error}"
+                ) from None
+
     async def _state(self) -> Json:
         stock, wallet = self._services
         return {
@@ -95,4 +111,5 @@ class GuidedSaga:
         return ",".join(node.coordinator_url for node in nodes)
 
     def _client(self) -> CoordinatorClient:
-        return CoordinatorClient(self._urls(), token="", timeout_s=ASK_TIMEOUT_S)
+        token = plain(os.environ.get(TOKEN_VARIABLE, ""))
+        return CoordinatorClient(self._urls(), token=token, timeout_s=ASK_TIMEOUT_S)

@@ -66,6 +66,8 @@ class Backend:
     """Returns the addresses of the store's members, and the other ones of this process."""
     observe_cluster: Observer
     may_pack: Callable[[bool], bool]
+    requires_login: Callable[[], bool]
+    """Returns whether the store has authentication enabled, as far as this process knows."""
     ack_barrier: AckBarrier = no_policy
     outdated_members: Callable[[], Sequence[str]] = tuple
     journal_format: Callable[[], int] = lambda: FORMAT
@@ -95,6 +97,7 @@ async def coordinating(
         check_url=allowed.check,
         version=release(),
         tokens=tokens,
+        store_requires=lambda is_tls: config.store_requires(backend.requires_login(), is_tls),
         names=[_host_and_port(url)[0] for url in config.listen_urls],
         observe_cluster=backend.observe_cluster,
     )

@@ -35,6 +35,7 @@ def member_backend(node: Node, context: ApiContext, own_urls: Collection[str], o
         outdated_members=partial(outdated_members, node, store),
         journal_format=partial(journal_format, node, store),
         may_pack=partial(may_pack, context),
+        requires_login=lambda: store.auth.is_enabled,
     )
 
 

@@ -98,7 +98,9 @@ async def run_coordinator(run: Run, settings: CoordinatorConfig, monitor: Monito
     )
     view = ClusterView(config.name, node, context, run.faults)
     keys = await run.stack.enter_async_context(signing_keys(settings.signing_secret_file))
-    running = coordinating(settings, config.name, member_backend(node, context, own_urls, view.observe), keys)
+    backend = member_backend(node, context, own_urls, view.observe)
+    monitor.is_coordinator_closed = lambda: settings.is_closed(backend.requires_login())
+    running = coordinating(settings, config.name, backend, keys)
     monitor.coordinator = coordinator = await run.stack.enter_async_context(running)
 
     async def compact_once_used() -> None:

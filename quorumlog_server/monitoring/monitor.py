@@ -56,6 +56,8 @@ class Monitor:
         """Run by `serve`."""
         self.coordinator: Coordinator | None = None
         """Set by `serve` if this member takes part in distributed transactions."""
+        self.is_coordinator_closed: Callable[[], bool] = lambda: False
+        """Replaced together with `coordinator`."""
         self.aside = AsideStatus()
         """Replaced by `serve` with that of its process."""
         self._metrics: Metrics | None = None
@@ -119,9 +121,10 @@ class Monitor:
         read += await in_thread(self.certificates.metrics, self._node.config.transport.tls)
         read.append(self.forecast.metric())
         if self.coordinator is not None:
-            from quorumlog_server.monitoring.transactions import transaction_metrics
+            from quorumlog_server.monitoring.transactions import closed_metric, transaction_metrics
 
             read += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
+            read.append(closed_metric(self.is_coordinator_closed()))
         return text_response(HTTPStatus.OK, await in_thread(as_text, read), METRICS)
 
 

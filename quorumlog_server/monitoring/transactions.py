@@ -53,6 +53,14 @@ def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
     yield from workflow_metrics(seen.workers, seen.functions)
 
 
+def closed_metric(is_closed: bool) -> Metric:
+    return gauge(
+        "quorumlog_coordinator_closed",
+        "Whether the coordinator refuses its clients for lack of a token file.",
+        is_closed,
+    )
+
+
 def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:
     yield gauge(_PREFIX + "unreadable_records", "Records that this member has failed to read.", len(problems))
     named = GaugeMetricFamily(

@@ -123,6 +123,17 @@ class Addresses:
                 self.warnings.append(f"no TLS at {url}: the coordinator's tokens travel unencrypted")
         return urls, files if secure else None
 
+    def requires_certificate(
+        self, store_urls: Sequence[str], coordinator_urls: Sequence[str], tls: TlsFiles | None
+    ) -> bool:
+        """Return whether the store requires a certificate of a client that reaches the coordinator without
+        one. `tls` is the coordinator's."""
+        plain = [url for url in store_urls if not is_https(url)]
+        if not self._values["trusted-ca-file"] or len(plain) == len(store_urls):
+            return False
+        exposed = [url for url in coordinator_urls if not (is_https(url) and tls and tls.authorities)]
+        return not plain or (all(map(is_loopback, plain)) and not all(map(is_loopback, exposed)))
+
     # For members. Their URLs are kept as http: TLS must change neither ids nor comparisons --------------
 
     def peer_listen(self) -> tuple[str, ...]:

@@ -20,7 +20,7 @@ from kvstore.text.words import split_list, split_pair
 from quorumlog_server.environment import stray_part, unexpanded_directory, unknown_variables
 from quorumlog_server.files.etcd_data import check_first_start, check_left_behind
 from quorumlog_server.ids import cluster_id
-from quorumlog_server.settings.addresses import Addresses, TlsFiles
+from quorumlog_server.settings.addresses import Addresses, TlsFiles, is_https
 from quorumlog_server.settings.etcd.settings import Settings, add_etcd_flags, collect_with_etcd, data_dir_of
 from quorumlog_server.settings.sources import SWITCH_VALUES, Findings, Option, add_flags
 from quorumlog_server.settings.tls_restrictions import RESTRICTION_OPTIONS, parse_restrictions
@@ -409,7 +409,8 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "coordinator-token-file",
             "",
-            "file with a line `TOKEN ROLES[,service=SERVICE] [NAME]` for each user of the coordinator",
+            "file with a line `TOKEN ROLES[,service=SERVICE] [NAME]` for each user of the coordinator. "
+            "Needed if the store requires a login or client certificates",
             "PATH",
             is_verbatim=True,
         ),
@@ -465,6 +466,26 @@ class CoordinatorConfig:
     notify_file: str
     retention_s: int
     id_retention_s: int
+    has_own_authority: bool
+    """Whether the client certificates of `tls` are for the coordinator alone, and not those of the store."""
+    store_requires_certificate: bool
+    """Whether a client that reaches the coordinator would need a certificate for the store."""
+
+    def store_requires(self, requires_login: bool, is_tls: bool) -> str:
+        """Return what the store requires that a client without a token has not shown; "" if nothing.
+
+        A certificate for the store replaces no login: its user may lack the right to read the records.
+        """
+        has_certificate = is_tls and self.tls is not None and bool(self.tls.authorities)
+        if requires_login and not (has_certificate and self.has_own_authority):
+            return "a login"
+        return "a client certificate" if self.store_requires_certificate and not has_certificate else ""
+
+    def is_closed(self, requires_login: bool) -> bool:
+        """Return whether one of the URLs refuses all clients, for lack of a token file."""
+        return not self.token_file and any(
+            self.store_requires(requires_login, is_https(url)) for url in self.listen_urls
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -800,11 +821,23 @@ class Check:
                 )
         if given.lower() == "none":
             return None
-        return self._coordinator_at(addresses, given or COORDINATOR_URL)
+        urls, tls = addresses.coordinator_listen(given or COORDINATOR_URL)
+        return self._coordinator_at(
+            urls,
+            tls,
+            has_own_authority=tls is not None and tls.authorities != values["trusted-ca-file"],
+            store_requires_certificate=addresses.requires_certificate(listen_client, urls, tls),
+        )
 
-    def _coordinator_at(self, addresses: Addresses, listen: str) -> CoordinatorConfig:
+    def _coordinator_at(
+        self,
+        urls: tuple[str, ...],
+        tls: TlsFiles | None,
+        *,
+        has_own_authority: bool,
+        store_requires_certificate: bool,
+    ) -> CoordinatorConfig:
         values = self._values
-        urls, tls = addresses.coordinator_listen(listen)
         return CoordinatorConfig(
             listen_urls=urls,
             tls=tls,
@@ -814,6 +847,8 @@ class Check:
             notify_file=values["coordinator-notify-file"],
             retention_s=self._duration("coordinator-retention"),
             id_retention_s=self._duration("coordinator-id-retention"),
+            has_own_authority=has_own_authority,
+            store_requires_certificate=store_requires_certificate,
         )
 
     def _duration(self, name: str, *, or_none: bool = False) -> int:

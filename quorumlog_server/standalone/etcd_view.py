@@ -1,4 +1,4 @@
-"""What this process knows of its etcd: the members, their addresses, and whether one is full.
+"""What this process knows of its etcd: the members, their addresses, and whether it is full or needs a login.
 
 It asks the members at the endpoints of --store, and at no other address. Some releases of etcd tell only root
 their status, and 3.5.28 also their alarms. Whether those are full is found out by a txn that never writes.
@@ -17,6 +17,7 @@ from coordinator.errors import NotFound
 from coordinator.storage.keys import MARKER
 from kvstore import client
 from kvstore.client import (
+    AuthenticationFailed,
     Client,
     ClientError,
     Compare,
@@ -45,8 +46,10 @@ SPACE_PROBE: Final = Txn((Compare("MOD", MARKER, "<", 0),), (Put(MARKER),))
 
 
 class EtcdView:
-    def __init__(self, name: str, etcd: Client) -> None:
-        """`name` is that of this process."""
+    def __init__(self, name: str, etcd: Client, anonymous: Client | None = None) -> None:
+        """`name` is that of this process. `anonymous` has no credentials, and finds out whether etcd requires
+        a login. It is None if that makes no difference."""
+        self._anonymous = anonymous
         self._name = name
         self._client = etcd
         self._members: tuple[client.Member, ...] = ()
@@ -57,6 +60,7 @@ class EtcdView:
         self._member_at: dict[str, int] = {}
         """Who has last answered at each endpoint. A member may advertise another address."""
         self.is_full = False
+        self.requires_login = False
 
     async def run(self) -> None:
         """Keep the view up to date. Raises ConfigError once etcd refuses the password: a new process reads it
@@ -64,6 +68,8 @@ class EtcdView:
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await self.refresh()
+            with suppress(ClientError):
+                await self.probe_login()
             if not self.statuses and any(
                 each.message == AUTH_FAILED.message for each in self._errors.values()
             ):
@@ -82,6 +88,17 @@ class EtcdView:
             )
         elif any(isinstance(error, PermissionDenied) for error in self._errors.values()):
             await self._probe_space(timeout_s)
+
+    async def probe_login(self, timeout_s: float = ANSWER_S_MAX) -> None:
+        """Update `requires_login`. Raises ClientError."""
+        if self._anonymous is None:
+            return
+        try:
+            await self._anonymous.get(MARKER, timeout_s=timeout_s)
+        except AuthenticationFailed:
+            self.requires_login = True
+        else:
+            self.requires_login = False
 
     async def _probe_space(self, timeout_s: float) -> None:
         try:

@@ -86,7 +86,7 @@ OPTION_GROUPS: Final[Mapping[str, tuple[Option, ...]]] = {
         Option(
             "insecure",
             "false",
-            "allow the API beyond loopback without tokens or client certificates",
+            "allow the API beyond loopback without tokens or client certificates, if etcd is as open",
             is_switch=True,
         ),
     ),
@@ -155,7 +155,11 @@ class _StandaloneCheck(Check):
         """Return the settings, which count only if no error was recorded."""
         values = self._values
         addresses = Addresses(values, self._faults, is_insecure=self._switch("insecure"))
-        coordinator = self._coordinator_at(addresses, values["listen-coordinator-urls"])
+        coordinator = self._coordinator_at(
+            *addresses.coordinator_listen(values["listen-coordinator-urls"]),
+            has_own_authority=True,  # etcd has its own settings
+            store_requires_certificate=bool(values["store-cert"]),
+        )
         if not split_list(values["listen-coordinator-urls"]):
             self._faults.append("--listen-coordinator-urls is empty")
         port = urlsplit(coordinator.listen_urls[0]).port if coordinator.listen_urls else 0

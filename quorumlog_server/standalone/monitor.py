@@ -16,15 +16,17 @@ from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.certificates import Certificates
 from quorumlog_server.monitoring.health import SCRAPE_CHECK_S_MAX
 from quorumlog_server.monitoring.metrics import as_text, gauge, lost_log_lines
-from quorumlog_server.monitoring.transactions import transaction_metrics
+from quorumlog_server.monitoring.transactions import closed_metric, transaction_metrics
+from quorumlog_server.settings.flags import CoordinatorConfig
 from quorumlog_server.standalone.etcd_view import NO_SPACE_ALARM, EtcdView
 
 
 class Monitor:
-    def __init__(self, view: EtcdView, certificates: Certificates) -> None:
+    def __init__(self, view: EtcdView, certificates: Certificates, config: CoordinatorConfig) -> None:
         self.coordinator: Coordinator | None = None
         """None while the process starts or stops."""
         self._view = view
+        self._config = config
         self._certificates = certificates
         self._process = ProcessCollector(registry=None)
         self._pages = {
@@ -88,4 +90,5 @@ class Monitor:
         ]
         if self.coordinator is not None:
             metrics += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
+            metrics.append(closed_metric(self._config.is_closed(self._view.requires_login)))
         return text_response(HTTPStatus.OK, await asyncio.to_thread(as_text, metrics), METRICS)

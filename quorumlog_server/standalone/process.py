@@ -10,7 +10,7 @@ import gc
 import logging
 import signal
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -84,6 +84,9 @@ async def _serve(config: StandaloneConfig) -> None:
             user=etcd.user,
             password=etcd.password,
         )
+        # The answer makes no difference if there are tokens, or if etcd requires a certificate anyway.
+        is_moot = config.coordinator.token_file or etcd.cert
+        anonymous = None if is_moot else Client(etcd.endpoints, cacert=etcd.cacert)
         metrics_tls = config.metrics_tls and server_credentials(*config.metrics_tls)
         store_tls = TlsFiles(etcd.cert or "", etcd.key or "", etcd.cacert or "")
         certificates = Certificates(
@@ -93,10 +96,11 @@ async def _serve(config: StandaloneConfig) -> None:
                 Port.STORE: store_tls if etcd.cert or etcd.cacert else None,
             }
         )
-    view = EtcdView(config.name, client)
-    monitor = Monitor(view, certificates)
+    view = EtcdView(config.name, client, anonymous)
+    monitor = Monitor(view, certificates, config.coordinator)
     async with (
         client,
+        anonymous or nullcontext(),
         registry_client(client) as registry,
         signing_keys(config.coordinator.signing_secret_file) as secrets,
     ):
@@ -141,6 +145,7 @@ async def _connect(client: Client, view: EtcdView, kv: EtcdKV) -> None:
     while True:
         try:
             await _check_access(client, view)
+            await view.probe_login(TIMEOUT_S)
             await _warn_of_risks(client, view)
             await kv.load()
         except AuthenticationFailed as error:
@@ -195,6 +200,7 @@ def _backend(config: StandaloneConfig, registry: Client, view: EtcdView, kv: Etc
         own_urls=lambda: (*config.listen_metrics_urls, *config.etcd.urls, *view.member_urls()),
         observe_cluster=view.observe,
         may_pack=lambda _: config.upgrades_storage,
+        requires_login=lambda: view.requires_login,
         heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S,
         delete_range=kv.delete_range,
     )

@@ -84,7 +84,7 @@ def test_two_commands_require_a_password(endpoint: str, tmp_path: Path) -> None:
 
     enabled = ours(endpoint, "auth enable")
     assert (enabled.status, enabled.text) == (0, "Authentication Enabled\n")
-    assert "granted the role root" in enabled.stderr
+    assert "granted the role root" in enabled.stderr and "--coordinator-token-file" in enabled.stderr
     assert_one_line(ours(endpoint, "user add eve:pw"), 1, "log in with --user")
     assert "Status: true" in ok(ours(endpoint, f"auth status {root}"))
     assert "<open ended>" in ok(ours(endpoint, f"user get root --detail {root}"))

@@ -168,7 +168,10 @@ class TimedCalls:
             await client.lease_revoke(lease)
         async with self._promptly("lock"), client.lock(self.key, ttl_s=5):
             pass
-        async with Coordinator(self._machine.coordinator_url) as coordinator, self._promptly("saga"):
+        async with (
+            Coordinator(self._machine.coordinator_url, token=self._machine.token) as coordinator,
+            self._promptly("saga"),
+        ):
             await coordinator.run(transactions.plain_saga())
 
     @asynccontextmanager

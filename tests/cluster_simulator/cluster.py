@@ -80,6 +80,7 @@ class Cluster:
     def add_machine(self, zone, priority=1):
         machine = self.world.machine(f"n{len(self.machines) + 1}")
         machine.expected_errors = (MemberRemoved,) * self.settings.has_target
+        machine.has_tokens = self.settings.has_users
         self.zones[machine], self.labels[machine] = zone, {"zone": zone, "leader-priority": str(priority)}
         for other, host in self._client_hosts.items():
             for link in self.links_between(machine, host):

@@ -39,6 +39,7 @@ from tests.support.ports import free_port
 pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
 QUORUMLOG = command_of("quorumlog")[0]
+TOKEN = "0123456789abcdef"
 TESTS = Path(__file__).parents[1]
 WITH_A_REAL_STORE = (
     "coordinator/api/test_dtmcli.py",
@@ -68,7 +69,8 @@ async def started(etcd: LocalCluster, size: int = 1) -> AsyncIterator[Coordinato
 
 
 async def ask(url: str, body: Any = None) -> tuple[int, str]:
-    async with aiohttp.request("GET" if body is None else "POST", url, json=body) as response:
+    method, headers = "GET" if body is None else "POST", {"Authorization": f"Bearer {TOKEN}"}
+    async with aiohttp.request(method, url, json=body, headers=headers) as response:
         return response.status, await response.text()
 
 
@@ -308,14 +310,37 @@ async def test_tls_and_a_password(etcd: LocalCluster, tmp_path: Path) -> None:
             assert status == 2 and said in errors and given not in errors
         cluster.start(**flags)
         await cluster.wait_healthy()
+        assert (await submit(cluster, "first"))[0] == 401
+        await cluster.stop(0)
+        (tmp_path / "tokens").write_text(f"{TOKEN} operate\n")
+        cluster.start(**flags, coordinator_token_file=str(tmp_path / "tokens"))
+        await cluster.wait_healthy()
         assert (await submit(cluster, "first"))[0] == 200
         await etcd.stop(0)  # which ends all tokens
         etcd.start(listen_client_urls=listen, cert_file=cert, key_file=key, trusted_ca_file=ca)
         assert (await submit(cluster, "second"))[0] == 200
-        await cluster.finish(HANG_S)
+        await until_it_says(f"{cluster.urls[0]}/v1/transactions/second", "succeed")
         await etcdctl(plain, "--user", "root:root", "user", "delete", "quorumlog")
         assert await cluster.wait_exit(0) == 2
         assert "--store-user" in cluster.members[0].log_tail()
+
+
+@pytest.mark.parametrize("has_user", [False, True])
+async def test_a_later_auth_enable_closes_the_port(
+    etcd: LocalCluster, has_user: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "password").write_text("root")
+    flags = {"store_user": "root", "store_password_file": str(tmp_path / "password")} if has_user else {}
+    with CoordinatorsOnEtcd(tmp_path / "coordinators", etcd, size=1) as cluster:
+        etcd.start()
+        cluster.start(**flags)
+        await cluster.wait_healthy()
+        assert (await submit(cluster, "first"))[0] == 200
+        await etcdctl(etcd.endpoints[0], "user", "add", "root:root")
+        await etcdctl(etcd.endpoints[0], "auth", "enable")
+        await until_it_says(f"{cluster.urls[0]}/v1/status", "--coordinator-token-file")
+        assert (await submit(cluster, "second"))[0] == 401
+        await until_it_says(f"http://{cluster.endpoints[0]}/metrics", "\nquorumlog_coordinator_closed 1")
 
 
 async def test_it_warns_of_an_etcd_that_can_lose_writes_or_fill_up(etcd: LocalCluster, monkeypatch) -> None:

@@ -130,14 +130,19 @@ async def test_a_member_without_a_free_byte_serves_reads_only_while_nobody_leads
     await cluster.wait_whole()
 
 
+TOKEN = "0123456789abcdef"
+
+
 class WithCoordinators(TroubledCluster):
     def __init__(self, directory, **options) -> None:
         super().__init__(directory, **options)
         self.urls = [f"http://127.0.0.1:{free_port()}" for _ in self.members]
+        self._tokens = directory.with_name("tokens")
+        self._tokens.write_text(f"{TOKEN} operate\n")
 
     def command(self, index: int, **changed: str) -> list[str]:
         own = {"listen_coordinator_urls": self.urls[index], "participant_allow": "127.0.0.1"}
-        return super().command(index, **own, **changed)
+        return super().command(index, **own, coordinator_token_file=str(self._tokens), **changed)
 
 
 @pytest.mark.parametrize("trouble", ["no_free_byte", "damaged_log"])
@@ -169,7 +174,7 @@ async def test_sagas_go_on_with_authentication_while_the_leader_is_sick(make_clu
         for line in ("user add root:one", "user grant-role root root", "auth enable"):
             assert not (await run(ETCDCTL, f"--endpoints={cluster.endpoints[0]}", *line.split()))[0]
         urls = ",".join(cluster.urls[(sick + index) % 3] for index in VOTERS)
-        async with Coordinator(urls) as coordinator, asyncio.TaskGroup() as tasks:
+        async with Coordinator(urls, token=TOKEN) as coordinator, asyncio.TaskGroup() as tasks:
             running = tasks.create_task(run_sagas(coordinator))
             await go_on()
             said = Output(cluster.members[sick])
@@ -180,6 +185,6 @@ async def test_sagas_go_on_with_authentication_while_the_leader_is_sick(make_clu
             running.cancel()
         async with cluster.client(sick, user="root", password="one", timeout_s=HANG_S) as client:
             await client.put("has", "returned")
-        async with Coordinator(cluster.urls[sick]) as coordinator:
+        async with Coordinator(cluster.urls[sick], token=TOKEN) as coordinator:
             assert {(await coordinator.find(gid)).status for gid in finished} == {"succeed"}
         assert participant.calls.keys() >= set(finished)

@@ -93,6 +93,25 @@ async def test_only_clients_of_grpc_get_http2() -> None:
         writer.transport.abort()
 
 
+async def test_if_the_store_requires_a_certificate_so_does_the_coordinator() -> None:
+    secure, plain, store = (f"127.0.0.1:{free_port()}" for _ in range(3))
+    flags = [f"--listen-client-urls=https://{store}", f"--advertise-client-urls=https://{store}"]
+    flags += [f"--listen-coordinator-urls=https://{secure},http://{plain}", "--trusted-ca-file=ca.crt"]
+    pem = [Path(OWN[name]).read_bytes() for name in ("cacert", "key", "cert")]
+    async with running(config_for(Path.cwd() / "n1", *SERVER, *flags)):
+        async with Coordinator(f"https://{secure}", **OWN) as client:
+            assert await client.find("g") is None
+        async with Coordinator(f"http://{plain}") as client:
+            with pytest.raises(Rejected, match="401: the store requires a client certificate"):
+                await client.find("g")
+        for channel, code in (
+            (grpc.aio.secure_channel(secure, grpc.ssl_channel_credentials(*pem)), "OK"),
+            (grpc.aio.insecure_channel(plain), "UNAUTHENTICATED"),
+        ):
+            async with channel:
+                assert (await dtm_services.DtmStub(channel).NewGid(dtm.Empty()).code()).name == code
+
+
 async def test_the_library_connects_or_says_why_not(caplog, monkeypatch) -> None:
     large = Saga().step("", payload="x" * 900_000)
     async with member("--trusted-ca-file", "ca.crt") as (url, plain):

@@ -60,6 +60,7 @@ class Sites:
 
     async def found(self):
         for machine in self._machines.values():
+            machine.has_tokens = self._has_users
             machine.start(initial_cluster(ZONES))
         await self.ready()
         if self._has_users:

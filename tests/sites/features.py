@@ -220,7 +220,7 @@ async def sagas(trial, client):
     async for number in trial.rounds(0.5):
         if member := sites.running.get("n2") or sites.leader:
             saga = Saga(gid=f"saga-{number}").step(url, compensate=url).step(url, compensate=url)
-            async with Coordinator(member.coordinator_url) as coordinator:
+            async with Coordinator(member.coordinator_url, token=member.token) as coordinator:
                 with trial.writing():
                     ack = await coordinator.submit(saga)
                     acknowledged.append((saga.gid, sites.policy.is_on and not ack.is_degraded))

@@ -69,7 +69,8 @@ async function request(path, options, timeoutMs) {
     }
     setNow(Date.parse(answer.headers.get("Date")) || Date.now());
     if (answer.ok) return body;
-    if (answer.status !== 401) throw Object.assign(new Error(body.error), { applied: body.applied, status: answer.status });
+    const wantsToken = answer.status === 401 && body.reason !== "no_token_file";
+    if (!wantsToken) throw Object.assign(new Error(body.error), { applied: body.applied, status: answer.status });
     if (sent !== token) continue;
     // Several requests may want a token at once; one question is enough.
     tokenAsked ??= askToken(sent ? "This token is invalid." : "This node requires a token.").finally(() => {

@@ -23,8 +23,14 @@ in or have the certificate of a user, and may do what that user's roles permit.
 
 _ENABLE_HELP = """\
 Turn authentication on. The user root must exist, and gets the role root if it lacks it. All members must be
-running. This does not cover the coordinator's port, which has tokens: see `quorumlog manual security`.
+running. The coordinator then requires tokens, so first give them to your services, and give every member a
+--coordinator-token-file: see `quorumlog manual security`.
 """
+
+_TOKENS_NOTE: Final = (
+    "the coordinator now requires tokens too. If you use it, every member needs a --coordinator-token-file: "
+    "see `quorumlog manual security`"
+)
 
 _EXAMPLES = """\
 examples:
@@ -47,7 +53,12 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_enable(args: argparse.Namespace) -> Exit:
-    return run_change(args, _enable, "Authentication Enabled")
+    async def enable(auth: Auth) -> Header:
+        header = await _enable(auth)
+        complain("quorumlog auth enable", _TOKENS_NOTE)
+        return header
+
+    return run_change(args, enable, "Authentication Enabled")
 
 
 async def _enable(auth: Auth) -> Header:

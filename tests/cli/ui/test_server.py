@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.cli.ui.running import running_view
@@ -50,5 +52,17 @@ async def test_authentication_needs_a_login(script: Script) -> None:
         await view.call("scenario/begin", id="a")
         await view.call("temporary-policy", scenario="a", replicas=0)
         assert (await view.call("fault", scenario="a", name="compact-logs"))["is_ok"]
+        assert "this saga needs a token" in str((await view.post("saga/begin", {"scenario": "a"}))[1])
         await view.call("scenario/end", id="a")
         assert ROOT_PASSWORD not in f"{put} {policy}"
+
+
+@pytest.mark.slow
+async def test_the_saga_uses_a_token(script: Script, tmp_path: Path) -> None:
+    token, tokens = "0123456789abcdef", tmp_path / "tokens"
+    tokens.write_text(f"{token} operate\n")
+    variables = {"QUORUMLOG_COORDINATOR_TOKEN_FILE": str(tokens), "QUORUMLOG_COORDINATOR_TOKEN": token}
+    async with running_view(script, "1", **variables) as view:
+        await view.call("scenario/begin", id="a")
+        await view.call("saga/begin", scenario="a")
+        assert (await view.call("saga/finish", scenario="a"))["euros"] == 4

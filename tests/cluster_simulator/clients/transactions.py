@@ -157,7 +157,9 @@ class Transactions:
             machine, began_s = cluster.pick(random=self._random), now_s()
             try:
                 # With several URLs, the library would check their health in threads.
-                async with Coordinator(machine.coordinator_url, timeout_s=REQUEST_S_MAX) as coordinator:
+                async with Coordinator(
+                    machine.coordinator_url, token=machine.token, timeout_s=REQUEST_S_MAX
+                ) as coordinator:
                     return await attempt(coordinator)
             except AlreadyCommitted:
                 transaction.statuses &= {"succeed"}
@@ -189,7 +191,8 @@ class Transactions:
 
         async def ask():
             open_ids = [each.gid for each in begun if not self._statuses.get(each.gid)]
-            async with Coordinator(self._cluster.pick(machines).coordinator_url) as coordinator:
+            machine = self._cluster.pick(machines)
+            async with Coordinator(machine.coordinator_url, token=machine.token) as coordinator:
                 found = await asyncio.gather(*map(coordinator.find, open_ids))
             for gid, each in zip(open_ids, found, strict=True):
                 if each and each.status in ("succeed", "failed"):

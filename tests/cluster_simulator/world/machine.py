@@ -49,6 +49,9 @@ def _contains(path, data):
 
 
 class Machine(Host):
+    token = "0123456789abcdef"
+    """For its coordinator, which ignores it unless `has_tokens`."""
+
     def __init__(self, world, name):
         self._world, self.name, self.address = world, name, address_of(name)
         self.endpoint, self.coordinator_url = f"{name}:2379", f"http://{self.address}:36789"
@@ -56,6 +59,7 @@ class Machine(Host):
         self.disk.path.mkdir()
         self.data_dir = self.disk.path / "data"
         self.flags = ()
+        self.has_tokens = False
         self.expected_errors = ()
         """The classes of the errors with which the member may exit. Any other fails the run."""
         self.stalled_until_s = -math.inf
@@ -113,6 +117,11 @@ class Machine(Host):
             f"--listen-coordinator-urls={self.coordinator_url}",
             f"--participant-allow={self._world.clients.address}",
         )
+        if self.has_tokens:
+            tokens = self._world.root / "tokens"
+            tokens.touch(0o600)
+            tokens.write_text(f"{self.token} operate\n")
+            own += (f"--coordinator-token-file={tokens}",)
         return load(_parser().parse_args([*own, *SMALL, *self.flags]), {})
 
     async def _serve(self, process):

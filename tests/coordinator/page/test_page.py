@@ -112,6 +112,19 @@ async def test_an_operator_finds_a_transaction_and_stops_it(browser: Browser) ->
         assert [text for text in browser.console if "401" not in text] == []
 
 
+async def test_it_asks_for_no_token_if_the_node_has_none(browser: Browser) -> None:
+    refusal = {
+        "error": "Restart it with --coordinator-token-file",
+        "applied": "no",
+        "reason": "no_token_file",
+    }
+    with FakeCoordinator() as fake:
+        fake.failures |= dict.fromkeys(("/v1/status", "/v1/cluster", "/v1/transactions"), (401, refusal))
+        await browser.open(fake.url)
+        await browser.wait("document.body.innerText.includes('--coordinator-token-file')")
+        assert not await browser.run("document.getElementById('question').open")
+
+
 async def test_an_operator_repairs_a_step(browser: Browser) -> None:
     with FakeCoordinator() as fake:
         fake.add(stuck_saga())

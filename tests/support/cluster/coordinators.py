@@ -92,7 +92,7 @@ class CoordinatorsOnEtcd(Coordinators):
             raise ClusterError(f"{member.name} has ended:\n{member.log_tail()}")
         try:
             async with aiohttp.ClientSession(raise_for_status=True) as session:
-                for url in (f"http://{member.endpoint}/readyz", f"{self.urls[index]}/v1/status"):
+                for url in (f"http://{member.endpoint}/readyz", f"{self.urls[index]}/v1/ready"):
                     async with session.get(url):
                         pass
         except aiohttp.ClientError:
