@@ -97,12 +97,13 @@ class Attention:
     def __len__(self) -> int:
         return len(self._indexed) + sum(key not in self._indexed for key in self._blocked_keys)
 
-    async def load(self) -> None:
-        """Reload the index from the store. `receive` keeps it up to date."""
+    async def load(self) -> list[str]:
+        """Reload the index from the store, and return its ids. `receive` keeps it up to date."""
         prefix = keys.ATTENTION
         self._indexed = {item.key for item in await self._kv.range(prefix, prefix_end(prefix))}
         self._check_all()
         self._wake.set()
+        return [*map(keys.gid_of, self._indexed)]
 
     def receive(self, change: Change) -> None:
         """Apply a change of the index."""

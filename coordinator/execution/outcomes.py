@@ -96,6 +96,8 @@ def record(
     now_unix_ms: int,
     random: Random,
     detail: str,
+    *,
+    is_unclear: bool = False,
 ) -> None:
     """Record the end of the running attempt of `key`. If none is running, its outcome is known already: do
     nothing.
@@ -119,6 +121,8 @@ def record(
         is_held = transaction.model == "msg" and transaction.last_error
         status = CallStatus.PREPARED if is_held else CallStatus.FAILED
     call.last_result = result
+    if is_unclear or result in (Result.DONE, Result.REFUSED, Result.ONGOING):
+        call.is_unclear = is_unclear
     if status is CallStatus.SUCCEED:
         call.status = CallStatus.SUCCEED
         call.failures = 0

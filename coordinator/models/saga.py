@@ -144,7 +144,8 @@ def _complete_follow_ups(transaction: Transaction) -> bool:
     for branch in transaction.branches:
         if "instead" in branch.urls:
             call = transaction.call(CallKey(branch.branch_id, "then"))
-            if call.last_result is Result.REFUSED or call.failures >= FAILURES_BEFORE_FALLBACK:
+            has_failed = call.failures >= FAILURES_BEFORE_FALLBACK and not call.is_unclear
+            if call.last_result is Result.REFUSED or has_failed:
                 call.status = CallStatus.FAILED
     return complete(transaction, _follow_ups)
 

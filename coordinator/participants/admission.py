@@ -118,11 +118,12 @@ class Slot:
         counts_for_address = address.limit.release(self._generations[0])
         counts_for_route = route.limit.release(self._generations[1])
         if answer is not None:
-            has_failed = answer.result in _FAILURES
+            # An unclear answer may be due to one customer's data, which must not hold up the others.
+            has_failed = answer.result in _FAILURES and not answer.is_unclear
             if has_failed and not answer.was_sent:
                 if counts_for_address:
                     address.breaker.record_failure(answer.detail)
-            elif has_failed or answer.result in _VALID_RESPONSES:
+            elif answer.result in _FAILURES or answer.result in _VALID_RESPONSES:
                 if counts_for_address:  # it accepted the connection; latency counts against the route only
                     address.breaker.record_success(0.0, timeout_s)
                 if counts_for_route and has_failed:

@@ -18,6 +18,7 @@ from coordinator.participants.protocol import (
     compose,
     is_json_rpc,
     judge,
+    may_be_either,
     reason,
     redirect,
 )
@@ -26,10 +27,14 @@ from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Address, Target, parse_url
 from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
+from quorumlog._protocol.answers import UNCLEAR_ADVICE
 from quorumlog._protocol.redaction import redact, secrets_of
 from quorumlog._protocol.signing import Keys
 
-ANSWER_BYTES_MAX: Final = 64 << 10
+ANSWER_BYTES_MAX: Final = 1 << 20
+"""A longer answer is not read, and so is unclear. That of our own barrier is far shorter."""
+RESULT_BYTES_MAX: Final = 64 << 10
+"""A longer answer is not kept for later steps."""
 DETAIL_CHARACTERS_MAX: Final = 300
 INSTANCE_CONNECT_S: Final = 1.0
 """The connect timeout for an instance of a registered service, if there is another instance to try."""
@@ -78,12 +83,13 @@ class Participants:
             nonlocal was_sent
             was_sent = True
 
-        status, body, retry_after_s = None, "", 0.0
+        status, body, retry_after_s, is_unclear = None, "", 0.0, False
         try:
             with self._timeouts.within(request.timeout_s):
                 target = parse_url(request.url)
                 exchange = self._exchange if target.service is None else self._exchange_with_service
-                result, status, detail, body, retry_after_s = await exchange(request, target, note_sending)
+                meaning = await exchange(request, target, note_sending)
+                result, status, detail, body, retry_after_s, is_unclear = meaning
         except TimeoutError:
             missing = "complete answer" if was_sent else "connection"
             result, detail = Result.TIMEOUT, f"no {missing} within {request.timeout_s:g} s"
@@ -98,7 +104,9 @@ class Participants:
             # A response may quote the request. Redact before truncating, which could split a credential.
             detail = _one_line(redact(detail, secrets_of(request.headers, [request.url])))
         duration_ms = round((self._now() - began) * 1000)
-        return Answer(result, status, detail, duration_ms, body, was_sent, retry_after_s, was_stale=was_stale)
+        return Answer(
+            result, status, detail, duration_ms, body, was_sent, retry_after_s, "", was_stale, is_unclear
+        )
 
     async def _exchange_with_service(
         self, request: Request, target: Target, note_sending: Callable[[], None]
@@ -145,8 +153,7 @@ class Participants:
             if there is None:
                 break
             target = there
-        result, detail, body = _meaning(request, reply)
-        return Meaning(result, reply.status, detail, body, _retry_after_s(reply))
+        return _meaning(request, reply)
 
     async def _exchange_over_grpc(
         self, request: Request, target: Target, note_sending: Callable[[], None]
@@ -165,24 +172,30 @@ class Participants:
             raise NoConnection(f"no connection: {error.strerror or error}") from error
 
 
-def _meaning(request: Request, reply: Reply) -> tuple[Result, str, str]:
-    """Return the result of a response, a human-readable reason, and its body if the call succeeded."""
-    if 300 <= reply.status < 400:
+def _meaning(request: Request, reply: Reply) -> Meaning:
+    status, body, flaw = reply.status, None, ""
+    if 300 <= status < 400:
         # Without its query, which may be a secret.
         location = reply.headers.get(b"location", b"nowhere").decode("latin-1").partition("?")[0]
-        return Result.BAD_ANSWER, f"HTTP {reply.status}: a redirect to {location}, which is not followed", ""
-    if reply.body is None:
-        body, flaw = "", f"an answer of more than {ANSWER_BYTES_MAX >> 10} KiB, which was not read"
-    elif reply.headers.get(b"content-encoding", b"identity").lower() != b"identity":
-        body, flaw = "", "a compressed answer, though none was asked for"
+        flaw = f"a redirect to {location}, which is not followed"
+    elif reply.body is None:
+        flaw = f"an answer of more than {ANSWER_BYTES_MAX >> 20} MiB, which was not read"
+    elif reply.body and reply.headers.get(b"content-encoding", b"identity").lower() != b"identity":
+        flaw = "a compressed answer, though none was asked for"
     else:
-        body, flaw = reply.body.decode(errors="replace"), ""
-    result = judge(reply.status, body, is_json_rpc=is_json_rpc(request.protocol, request.url))
-    if flaw:
-        return result, f"HTTP {reply.status}: {flaw}", ""
-    if result is Result.DONE:
-        return result, "", body
-    return result, reason(reply.status, body), ""
+        body = reply.body.decode(errors="replace")
+    is_rpc = is_json_rpc(request.protocol, request.url)
+    result, kept = judge(status, body, is_json_rpc=is_rpc), ""
+    is_unclear = result is Result.BAD_ANSWER and may_be_either(status, body, is_json_rpc=is_rpc)
+    if body is None:
+        detail = f"HTTP {status}: {flaw}"
+    elif result is not Result.DONE:
+        detail = f"HTTP {status}: {UNCLEAR_ADVICE}: {body}" if is_unclear else reason(status, body)
+    elif len(reply.body or b"") > RESULT_BYTES_MAX:
+        detail = f"HTTP {status}: an answer of more than {RESULT_BYTES_MAX >> 10} KiB, which was not kept"
+    else:
+        detail, kept = "", body
+    return Meaning(result, status, detail, kept, _retry_after_s(reply), is_unclear)
 
 
 def _retry_after_s(reply: Reply) -> float:

@@ -20,7 +20,7 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
-from quorumlog._protocol.answers import result_in
+from quorumlog._protocol.answers import UNCLEAR, result_in, verdict
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers, merged
 from quorumlog._protocol.payloads import Payload, as_bytes
@@ -40,8 +40,7 @@ _DEFAULT_LINES: Final = "".join(_DEFAULT_HEADERS.values())
 RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
 _USUAL_ANSWERS: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
 """The most common response bodies. They mean success without being searched."""
-_STATUSES: Final = {409: Result.REFUSED, 425: Result.ONGOING}
-_JSON_RPC_CODES: Final = {-32901: Result.REFUSED, -32902: Result.ONGOING}
+_JSON_RPC_CODES: Final = {-32901: "FAILURE", -32902: "ONGOING"}
 
 
 @dataclass(slots=True)  # `frozen` would make construction three times as slow
@@ -97,6 +96,8 @@ class Answer:
     """That of the request, which tells a look-up from an ordinary call."""
     was_stale: bool = False
     """A reused connection broke at once, so the request probably did not arrive. It was not sent again."""
+    is_unclear: bool = False
+    """Whether the participant has answered with what may be a success or a refusal. It is a BAD_ANSWER."""
 
 
 class Meaning(NamedTuple):
@@ -107,6 +108,7 @@ class Meaning(NamedTuple):
     detail: str = ""
     body: str = ""
     retry_after_s: float = 0.0
+    is_unclear: bool = False
 
 
 def is_json_rpc(protocol: str, url: str) -> bool:
@@ -235,38 +237,39 @@ def reason(status: int, body: str) -> str:
     return f"HTTP {status}: {body}"
 
 
-def judge(status: int, body: str, *, is_json_rpc: bool = False) -> Result:
-    """Return the meaning of an answer. `body` is empty if it could not be read."""
-    if 200 <= status < 300:
-        return _judge_json_rpc(body) if is_json_rpc else _judge_text(body)
-    return _STATUSES.get(status, Result.BAD_ANSWER)
+def judge(status: int, body: str | None, *, is_json_rpc: bool = False) -> Result:
+    """Return the meaning of an answer. `body` is None if it could not be read."""
+    return RESULTS.get(_verdict(status, body, is_json_rpc), Result.BAD_ANSWER)
 
 
-def _judge_text(text: str) -> Result:
-    if text in _USUAL_ANSWERS:
-        return Result.DONE
-    return RESULTS.get(result_in(text), Result.BAD_ANSWER)
+def may_be_either(status: int, body: str | None, *, is_json_rpc: bool = False) -> bool:
+    """Return whether a bad answer is unclear: no error, but either a success or a refusal."""
+    return _verdict(status, body, is_json_rpc) == UNCLEAR
 
 
-def _judge_json_rpc(body: str) -> Result:
+def _verdict(status: int, body: str | None, is_json_rpc: bool) -> str:
+    if is_json_rpc and 200 <= status < 300 and body is not None:
+        return _judge_json_rpc(body)
+    return "SUCCESS" if status == 200 and body in _USUAL_ANSWERS else verdict(status, body)
+
+
+def _judge_json_rpc(body: str) -> str:
     try:
         answer = _parse_json(body)
     except ValueError:
-        return Result.BAD_ANSWER
+        return UNCLEAR
     if not isinstance(answer, dict):
-        return Result.BAD_ANSWER
+        return UNCLEAR
     error = answer.get("error")
     if error is None:
-        said = answer.get("result")
-        return _judge_text(said if isinstance(said, str) else body)
+        return result_in(body, field="result" if "result" in answer else "")
     if not isinstance(error, dict):
-        return Result.BAD_ANSWER
+        return ""
     for code, meaning in _JSON_RPC_CODES.items():
         if error.get("code") == code:
             return meaning
-    # DTM itself decides by the keyword in the message.
-    said = _judge_text(str(error.get("message")))
-    return said if said is not Result.DONE else Result.BAD_ANSWER
+    said = result_in(str(error.get("message")))  # DTM itself decides by the keyword in the message
+    return said if said in ("FAILURE", "ONGOING") else ""
 
 
 def _parse_json(text: str) -> Any:

@@ -209,6 +209,8 @@ def _call_fields(call: Call) -> dict[str, Any]:
         fields["ended"] = call.ended_unix_ms
     if call.is_write_ahead:
         fields["ahead"] = True
+    if call.is_unclear:
+        fields["unclear"] = True
     return fields
 
 
@@ -408,6 +410,7 @@ def _call_from(fields: Mapping[str, Any]) -> Call:
         None if last is None else Result(last),
         fields.get("ended", 0),
         fields.get("ahead", False),
+        fields.get("unclear", False),
     )
 
 

@@ -109,6 +109,7 @@ _CALL: Final = _object(
     executor=_pair(str, int),
     last=_one_of([*Result]),
     ahead=bool,
+    unclear=bool,
 )
 _OPTIONS: Final = _object(
     {},

@@ -53,7 +53,9 @@ function participant(work) {
     // TCC's operations need more cases than this barrier has.
     if (!["action", "compensate"].includes(call.op)) throw new BadRequest("op must be action or compensate");
     const actionDone = query.get("action_done") === "1";
-    return handleCall(call, (db) => work(db, parsePayload(body, ["account"])), { actionDone });
+    // The invalid payload of a message is not refused, since the next deploy may know it.
+    const Invalid = call.trans_type === "msg" ? BadRequest : Refused;
+    return handleCall(call, (db) => work(db, parsePayload(body, ["account"], Invalid)), { actionDone });
   };
 }
 
@@ -132,18 +134,18 @@ function parseCall(query) {
 }
 
 /** Returns the JSON object in `body`, which must have an amount of `euros` and the strings `names`. */
-function parsePayload(body, names) {
+function parsePayload(body, names, Invalid = Refused) {
   let payload;
   try {
     payload = JSON.parse(body);
   } catch {
-    throw new Refused("the payload is not JSON");
+    throw new Invalid("the payload is not JSON");
   }
   if (!Number.isSafeInteger(payload?.euros) || payload.euros <= 0) {
-    throw new Refused("euros must be a positive whole number");
+    throw new Invalid("euros must be a positive whole number");
   }
   for (const name of names) {
-    if (!isName(payload[name], 128)) throw new Refused(`${name} must be a string of 1 to 128 characters`);
+    if (!isName(payload[name], 128)) throw new Invalid(`${name} must be a string of 1 to 128 characters`);
   }
   return payload;
 }

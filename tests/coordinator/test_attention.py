@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
-from coordinator.storage.kv import Item
+import pytest
+
+from coordinator.participants import Answer
+from coordinator.storage import keys
+from coordinator.storage.kv import Item, Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import Result, Status
 from tests.coordinator.storage.records import knowing_attention, one, stored
-from tests.support.coordinator.world import Node, World, message, saga_at, virtually
+from tests.support.coordinator.world import Node, World, followed_saga, message, saga_at, virtually
 
 
 async def urgent(node) -> list[str]:
@@ -119,3 +123,37 @@ async def test_a_transaction_that_ends_during_a_check_is_not_listed() -> None:
     kv.get = end
     async with knowing_attention(kv, unfinished) as attention:
         assert not unfinished and not len(attention)
+
+
+@pytest.mark.parametrize("op", ["action", "then", "msg"])
+@virtually
+async def test_an_unclear_answer_needs_attention_at_once_and_decides_nothing(op: str) -> None:
+    def answer(request) -> Answer:
+        usual = clearly(request)
+        return Answer(Result.BAD_ANSWER, 200, "?", 1, "", is_unclear=True) if request.op == op else usual
+
+    async with World() as world:
+        clearly, world.participants.answer = world.participants.answer, answer
+        if op == "msg":
+            await world.client.prepare(message(timeout_to_fail_s=1))
+        else:
+            await world.client.submit(followed_saga(instead="http://a.example/apologize"))
+        await asyncio.sleep(5)
+        assert await urgent(world.living) == ["g"]
+        assert "answer is unclear" in world.client.attention(await world.client.get("g"))
+        await asyncio.sleep(100)
+        world.participants.answer = clearly
+        assert (await world.finished("g")).status is Status.SUCCEED
+        assert not {op for *_, op in world.participants.calls} & {"compensate", "instead"}
+        assert await urgent(world.living) == []
+
+
+@virtually
+async def test_a_node_that_starts_removes_a_mark_that_an_older_one_has_left() -> None:
+    async with World() as world:
+        await world.client.submit(saga_at("g", "shop"))
+        mark = keys.ATTENTION + keys.position(await world.finished("g"))
+        world.disk.write(Write(puts={mark: b""}))
+        world.nodes.append(await Node(world, "n2").start())
+        await asyncio.sleep(5)
+        assert mark not in world.disk.items

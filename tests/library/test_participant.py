@@ -61,6 +61,7 @@ def ask(request: pytest.FixtureRequest, bank: Bank) -> Callable[..., tuple[int, 
         ("", 200, None),
         ('"refuse"', 409, {"message": "FAILURE of the ONGOING kind"}),
         ('"the FAILURE is ONGOING"', 200, "the FAILURE is ONGOING"),
+        ('{"dtm_result": "failure"}', 200, {"dtm_result": "failure"}),
     ],
 )
 def test_answers(ask: Callable[..., Any], bank: Bank, payload: str, status: int, answer: Any) -> None:
@@ -68,7 +69,7 @@ def test_answers(ask: Callable[..., Any], bank: Bank, payload: str, status: int,
     for _ in range(2):
         answered, text = ask(payload)
         assert (answered, json.loads(text)) == (status, answer)
-        assert "FAILURE" not in text and "ONGOING" not in text
+        assert "FAILURE" not in text and "ONGOING" not in text and "dtm_result" not in text
     assert bank.runs == 1
 
 
@@ -90,6 +91,11 @@ def test_a_payload_that_nobody_can_read_is_refused(ask: Callable[..., Any], bank
     assert (status, "the payload is not JSON" in text) == (409, True)
     assert ask(payload, QUERY.replace("op=action", "op=compensate")) == (200, "null")
     assert bank.runs == 0
+
+
+def test_a_message_that_nobody_can_read_is_not_refused(ask: Callable[..., Any], bank: Bank) -> None:
+    query = QUERY.replace("saga", "msg")
+    assert [ask(payload, query)[0] for payload in ("{", '"refuse"', '"fail"', "1")] == [400, 409, 500, 200]
 
 
 def test_check_back(ask: Callable[..., Any], bank: Bank) -> None:

@@ -34,6 +34,14 @@ class Refused(Exception):
     """
 
 
+class InvalidPayload(Refused):
+    """Internal: a refusal by the library, because a payload does not fit. A message is retried instead."""
+
+
+class UnclearAnswer(ConnectionError):
+    """Internal: a participant's answer that may be a success or a refusal."""
+
+
 class NotVerified(Exception):
     """A participant could not verify the signature of a call. The message says why, and contains no secret.
 

@@ -13,6 +13,7 @@ from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 import h11
 
+from ._protocol.answers import verdict
 from ._protocol.headers import merged
 from .io import Io, Stream
 from .names import host_named
@@ -58,6 +59,13 @@ class Reply(NamedTuple):
     """Whether a participant has sent `BARRIER_HEADERS`."""
     is_from_follower: bool = False
     """Whether a node says that the leader would have answered sooner."""
+    is_compressed: bool = False
+    """Whether the body has a content encoding, so that `text` is not what the server has said."""
+
+    @property
+    def verdict(self) -> str:
+        """What it means as a participant's answer (`answers.verdict`)."""
+        return verdict(self.status, None if self.is_compressed else self.text)
 
 
 class _Server(NamedTuple):
@@ -136,7 +144,7 @@ class _Connection:
         protocol.send(request)
         protocol.send(h11.EndOfMessage())
         protocol.receive_data(received)
-        status, text, is_from_follower, has_barrier = 0, bytearray(), False, False
+        status, text, is_from_follower, has_barrier, encoding = 0, bytearray(), False, False, b""
         while True:
             event = protocol.next_event()
             if event is h11.NEED_DATA:
@@ -145,6 +153,7 @@ class _Connection:
                 status = event.status_code
                 is_from_follower = (b"quorumlog-role", b"follower") in event.headers
                 has_barrier = (b"quorumlog-barrier", b"1") in event.headers
+                encoding = dict(event.headers).get(b"content-encoding", b"")
             elif isinstance(event, h11.Data):
                 text += event.data
                 if len(text) > ANSWER_BYTES_MAX:
@@ -152,8 +161,13 @@ class _Connection:
             elif isinstance(event, h11.EndOfMessage):
                 is_done = protocol.our_state is protocol.their_state is h11.DONE
                 self.is_reusable = is_done and not protocol.trailing_data[0]
-                body = text.decode(errors="replace")
-                return Reply(status, body, has_barrier=has_barrier, is_from_follower=is_from_follower)
+                return Reply(
+                    status,
+                    text.decode(errors="replace"),
+                    has_barrier=has_barrier,
+                    is_from_follower=is_from_follower,
+                    is_compressed=bool(text) and encoding.lower() not in (b"", b"identity"),
+                )
 
 
 class HttpClient:

@@ -48,7 +48,7 @@ from ._protocol.answers import LOST_BRANCH
 from .amounts import Key, NotUnique, Place, Row
 from .barrier import Json, check_name, parameter
 from .databases import AsyncSource, Database, Source, UnstorableText, is_wrong_type, transact, use
-from .errors import Refused
+from .errors import InvalidPayload, Refused
 from .tables.creation import create
 from .tables.definitions import BARRIER, RESERVATIONS
 
@@ -171,7 +171,7 @@ class Column:
 
 
 def _parse(payload: Json) -> _Request:
-    """Validate a payload. Raises Refused if it is invalid, since a retry would send the same one."""
+    """Validate a payload. Raises InvalidPayload."""
     fields = payload if isinstance(payload, dict) else {}
     key, amount, reservation = (fields.get(name, "") for name in _Request._fields)
     if type(key) is int:
@@ -179,17 +179,17 @@ def _parse(payload: Json) -> _Request:
     else:
         is_key = isinstance(key, str) and 0 < len(key) <= _KEY_CHARACTERS_MAX and key.isprintable()
     if not is_key:
-        raise Refused(
+        raise InvalidPayload(
             f"the payload needs a key: a number, or up to {_KEY_CHARACTERS_MAX} printable characters"
         )
     if type(amount) is not int or not 0 < amount <= _NUMBER_MAX:
-        raise Refused("the payload needs an amount: a whole number above 0")
+        raise InvalidPayload("the payload needs an amount: a whole number above 0")
     if not isinstance(reservation, str):
-        raise Refused("the name of the reservation must be a string")
+        raise InvalidPayload("the name of the reservation must be a string")
     try:
         return _Request(key, amount, reservation and check_name("reservation", reservation, 128))
     except ValueError as error:
-        raise Refused(str(error)) from None
+        raise InvalidPayload(str(error)) from None
 
 
 # --- statements ---------------------------------------------------------------------------------------------

@@ -8,16 +8,29 @@ The decorators in `quorumlog.frameworks` are thin adapters around these function
 
 from __future__ import annotations
 
+import inspect
 import json
+import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, overload
 
-from ._protocol.answers import NEVER_CAME
+from ._protocol.answers import DATABASE_FAILURE, NEVER_CAME, escape
 from ._protocol.signing import Secrets, needs_verification, reject, verify_call
 from .barrier import Barrier, Json, parameter
-from .databases import AsyncSource, Database, NotReplicated, Source, UnstorableText, Work, transact, use
+from .databases import (
+    AsyncSource,
+    Database,
+    NotReplicated,
+    Source,
+    UnstorableText,
+    Work,
+    WrongUse,
+    transact,
+    use,
+)
+from .databases.outages import is_outage
 from .databases.prepared import ReadOnly, Unsupported
-from .errors import NotVerified, Refused
+from .errors import InvalidPayload, NotVerified, Refused
 from .io import run
 from .outcomes import state
 from .reservations import Column
@@ -29,6 +42,8 @@ Participant: TypeAlias = Callable[..., Any]
 It returns the response body as a JSON value, and must neither commit nor roll back."""
 
 OnCommit: TypeAlias = Callable[[], object] | None
+
+logger = logging.getLogger(__name__)
 
 
 class Response(NamedTuple):
@@ -119,10 +134,11 @@ def answer_call(
             variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Returns:
-        The response to send: 200 with the result of `work`; 409 if the call is refused or the body is not
-        JSON; 400 if the query is invalid, or if the database does not support XA; 401 if the signature is
-        missing or wrong; 503 if an XA call has reached a read-only server, or if a synchronous standby may
-        lack the commit.
+        The response to send: 200 with the result of `work`; 409 if the call is refused or its payload is
+        invalid; 400 instead for the invalid payload of a message, if the query is invalid, or if the database
+        does not support XA; 401 if the signature is missing or wrong; 503 if an XA call has reached a
+        read-only server, if a synchronous standby may lack the commit, or if the database has failed during
+        the delivery of a message.
 
     Raises:
         Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
@@ -139,8 +155,7 @@ def answer_call(
             database, query, lambda handle: work(handle, _parse(body, _payload_type(work))), on_commit
         )
 
-    response: Response | Awaitable[Response] = use(connect, run_work)
-    return response
+    return _use(connect, query, run_work)
 
 
 @overload
@@ -247,8 +262,7 @@ def answer_reservation(
         except Refused as refusal:
             return _respond(409, {"message": str(refusal)})
 
-    response: Response | Awaitable[Response] = use(connect, answer)
-    return response
+    return _use(connect, query, answer)
 
 
 def unauthorized(error: NotVerified) -> Response:
@@ -269,6 +283,50 @@ def _verified(
     return verify_call(method, path, query, headers, body, signing_secret=secrets)
 
 
+def _use(
+    connect: Source, query: Mapping[str, Any], answer: Callable[[Database], Coroutine[Any, Any, Response]]
+) -> Response | Awaitable[Response]:
+    """Like `use`, but tell the sender of a message if the database has failed, which is not its fault."""
+    if not _is_message(query):
+        response: Response | Awaitable[Response] = use(connect, answer)
+        return response
+    is_excused = True  # until there is a connection
+
+    async def attempt(database: Database) -> Response:
+        nonlocal is_excused
+        is_excused = False
+        try:
+            return await answer(database)
+        except Exception as error:
+            is_excused = is_outage(database, error)
+            raise
+
+    def failure(error: Exception) -> Response:
+        if not is_excused or isinstance(error, WrongUse):
+            raise error
+        logger.error("the database has failed, and the message will be retried", exc_info=error)
+        return _respond(503, {"message": f"{DATABASE_FAILURE}: {type(error).__name__}"})
+
+    async def finish(answering: Awaitable[Response]) -> Response:
+        try:
+            return await answering
+        except Exception as error:
+            return failure(error)
+
+    try:
+        response = use(connect, attempt)
+    except Exception as error:
+        return failure(error)
+    return finish(response) if inspect.isawaitable(response) else response
+
+
+def _is_message(query: Mapping[str, Any]) -> bool:
+    try:
+        return parameter(query, "trans_type") == "msg"
+    except ValueError:
+        return False
+
+
 async def _answer(
     database: Database, query: Mapping[str, Any], work: Work, on_commit: OnCommit = None
 ) -> Response:
@@ -286,7 +344,8 @@ async def _answer(
     except (Unsupported, UnstorableText) as error:
         return _respond(400, {"message": str(error)})
     except Refused as refusal:
-        return _respond(409, {"message": str(refusal)})
+        is_retried = isinstance(refusal, InvalidPayload) and _is_message(query)  # a deploy may make it fit
+        return _respond(400 if is_retried else 409, {"message": str(refusal)})
     if on_commit is not None and isinstance(call, Barrier) and call.has_worked:
         on_commit()
     return response
@@ -299,7 +358,7 @@ def _payload_type(work: Participant) -> Any:
 
 
 def _parse(payload: bytes, annotation: Any = Any) -> Any:
-    """Decode a payload, which is None if it is empty. Raises Refused if it is invalid, as a retry would be.
+    """Decode a payload, which is None if it is empty. Raises InvalidPayload, which is a refusal.
 
     Call this inside the work, so that a null compensation succeeds whatever its payload is.
     """
@@ -308,7 +367,7 @@ def _parse(payload: bytes, annotation: Any = Any) -> Any:
     try:
         return from_json(payload or b"null", annotation)
     except InvalidValue as error:
-        raise Refused(f"the payload is {error}") from None
+        raise InvalidPayload(f"the payload is {error}") from None
 
 
 def _takes_empty_for_none(annotation: Any) -> bool:
@@ -323,9 +382,5 @@ def _takes_empty_for_none(annotation: Any) -> bool:
 
 
 def _respond(status: int, content: Json) -> Response:
-    """Build a response with `content` as JSON.
-
-    DTM's coordinator looks for FAILURE and ONGOING anywhere in the body, so one letter of each is escaped.
-    """
-    text = json.dumps(content).replace("FAILURE", r"\u0046AILURE").replace("ONGOING", r"\u004fNGOING")
-    return Response(status, text)
+    """Build a response with `content` as JSON, in which no reader finds a verdict."""
+    return Response(status, escape(json.dumps(content)))

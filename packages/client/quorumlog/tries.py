@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from ._protocol import fingerprints, grpc_calls, payload_digests
-from ._protocol.answers import verdict
+from ._protocol.answers import UNCLEAR, UNCLEAR_ADVICE
 from ._protocol.headers import given_headers
 from ._protocol.payloads import Payload, as_bytes, write_payload
 from ._protocol.redaction import redact, redact_url, secrets_of
@@ -166,9 +166,9 @@ class FirstPhase:
     ) -> _Vote:
         assert isinstance(content, str)
         reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
-        result = verdict(reply.status, reply.text)
+        result = reply.verdict
         text = "" if result == "SUCCESS" else message_of(reply) or f"HTTP {reply.status}"
-        return _Vote(result, text, partial(_read_json, reply))
+        return _Vote(result, UNCLEAR_ADVICE if result == UNCLEAR else text, partial(_read_json, reply))
 
     async def _ask_over_grpc(
         self, url: str, params: Mapping[str, str], content: Payload, timeout_s: float

@@ -142,6 +142,12 @@ async def test_a_failing_route_opens_only_its_own_breaker(admission, failure):
     assert enter(admission, OTHER_ROUTE)
 
 
+async def test_unclear_answers_open_no_breaker(admission):
+    for _ in range(10):
+        enter(admission).release(Answer(Result.BAD_ANSWER, 200, "?", 1, "", is_unclear=True), 3)
+    assert admission.breaker_open_for_s(PAY) == 0
+
+
 async def test_an_unreachable_address_opens_the_breaker_for_all_its_routes(admission):
     fail(admission, 3, was_sent=False)
     fail(admission, 2, OTHER_ROUTE, was_sent=False)

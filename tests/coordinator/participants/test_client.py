@@ -201,13 +201,22 @@ async def test_a_redirect_elsewhere_is_not_followed(service, participants):
 
 
 @pytest.mark.parametrize(
-    ("status", "result"), [(200, Result.DONE), (409, Result.REFUSED), (500, Result.BAD_ANSWER)]
+    ("status", "result"), [(200, Result.BAD_ANSWER), (409, Result.REFUSED), (500, Result.BAD_ANSWER)]
 )
-async def test_the_status_counts_if_an_answer_is_too_large(service, participants, status, result):
-    service.answer = lambda: web.Response(status=status, text="a" * 65537)
+async def test_an_answer_that_is_too_large_is_no_success(service, participants, status, result):
+    service.answer = lambda: web.Response(status=status, text="a" * (2**20 + 1))
     answer = await participants.call(request_to(service.url))
-    assert (answer.result, answer.status, answer.body) == (result, status, "")
-    assert answer.detail == f"HTTP {status}: an answer of more than 64 KiB, which was not read"
+    assert (answer.result, answer.status, answer.is_unclear) == (result, status, status == 200)
+    assert answer.detail == f"HTTP {status}: an answer of more than 1 MiB, which was not read"
+
+
+@pytest.mark.parametrize(
+    ("said", "result"), [("SUCCESS", Result.DONE), ("FAILURE", Result.REFUSED), ("?", Result.BAD_ANSWER)]
+)
+async def test_a_long_answer_is_read_but_not_kept(service, participants, said, result):
+    service.answer = lambda: web.json_response({"trace": "a" * 65537, "dtm_result": said})
+    answer = await participants.call(request_to(service.url))
+    assert (answer.result, answer.body, answer.is_unclear) == (result, "", said == "?")
 
 
 async def test_the_largest_answer(service, participants):
@@ -216,20 +225,14 @@ async def test_the_largest_answer(service, participants):
     assert (len(answer.body), answer.detail) == (65536, "")
 
 
-@pytest.mark.parametrize(("status", "result"), [(200, Result.DONE), (409, Result.REFUSED)])
-async def test_the_status_counts_if_an_answer_is_compressed(service, participants, status, result):
+@pytest.mark.parametrize(("status", "result"), [(200, Result.BAD_ANSWER), (409, Result.REFUSED)])
+async def test_a_compressed_answer_is_no_success(service, participants, status, result):
     """It is not decompressed: a small answer could fill the memory."""
     body = gzip.compress(b"sold out")
     service.answer = lambda: web.Response(status=status, body=body, headers={"Content-Encoding": "gzip"})
     answer = await participants.call(request_to(service.url))
     assert (answer.result, answer.status, answer.body) == (result, status, "")
     assert "compressed" in answer.detail
-
-
-async def test_json_rpc_has_no_meaning_without_its_body(service, participants):
-    service.answer = lambda: web.Response(text="a" * 65537)
-    request = request_to(f"{service.url}/?method=pay", protocol="json-rpc")
-    assert (await participants.call(request)).result is Result.BAD_ANSWER
 
 
 DATE = "Sun, 06 Nov 1994 08:49:37 GMT"
@@ -309,8 +312,7 @@ async def test_a_broken_answer(raw_service, participants, answer, result, detail
 async def test_an_endless_answer(raw_service, participants):
     url = await raw_service(b"HTTP/1.1 200 OK\r\n\r\n" + b"a" * 1000, repeat=True)
     answer = await participants.call(request_to(url))
-    assert answer.result is Result.DONE
-    assert "64 KiB" in answer.detail
+    assert answer.is_unclear and "1 MiB" in answer.detail
 
 
 async def test_no_answer(raw_service, participants, advance_clock):

@@ -11,6 +11,7 @@ from coordinator.participants.protocol import (
     check_query,
     compose,
     judge,
+    may_be_either,
     reason,
     redirect,
 )
@@ -132,6 +133,8 @@ def test_other_parameters_are_up_to_the_service(query):
     ("status", "body", "result"),
     [
         (200, "", Result.DONE),
+        (200, '{"dtm_result": "FAILURE"}', Result.REFUSED),
+        (200, "ONGOING", Result.ONGOING),
         (201, '{"order": 1}', Result.DONE),
         (202, "", Result.DONE),
         (204, "", Result.DONE),
@@ -152,30 +155,18 @@ def test_the_status_says_what_happened(status, body, result):
 
 
 @pytest.mark.parametrize(
-    ("body", "result"),
+    ("status", "body", "is_json_rpc", "is_unclear"),
     [
-        ('{"dtm_result":"SUCCESS"}', Result.DONE),
-        ('{"dtm_result": "FAILURE", "message": "sold out"}', Result.REFUSED),
-        ('{"message": "Bob \\ud83d", "dtm_result" : "ONGOING"}', Result.ONGOING),
-        ('\ufeff{"dtm_result": "FAILURE: sold out"}', Result.REFUSED),
-        ('{"code": 0, "data": {"dtm_result": "FAILURE"}}', Result.REFUSED),
-        ('{"dtm_result": "failure"}', Result.REFUSED),
-        ('{"dtm_result": null, "data": 1}', Result.DONE),
-        ('{"dtm_result": "MySql connection timeout"}', Result.BAD_ANSWER),
-        ('{"dtm_result": ""}', Result.BAD_ANSWER),
-        ('{"dtm_result": false}', Result.BAD_ANSWER),
-        ("FAILURE", Result.REFUSED),
-        (' "ONGOING"\n', Result.ONGOING),
-        ("FAILURE: sold out", Result.REFUSED),
-        ('{"item": "POWER FAILURE lamp", "status": "ONGOING"}', Result.DONE),
-        ("sent: 1 lamp for POWER FAILURE", Result.DONE),
-        (json.dumps({"comment": '{"dtm_result": "FAILURE"}'}), Result.DONE),
-        (json.dumps("FAILURES are no FAILURE"), Result.DONE),
+        (200, '{"data": {"dtm_result": "FAILURE"}}', False, True),
+        (500, '{"data": {"dtm_result": "FAILURE"}}', False, False),
+        (200, '{"result": {"status": "FAILURE"}}', True, True),
+        (200, '{"dtm_result": "what?"}', True, True),
+        (200, '{"error": {"code": -32603, "message": "CONNECTION FAILURE"}}', True, False),
     ],
 )
-def test_what_an_answer_with_status_200_may_say_instead(body, result):
-    """Clients of DTM say so in a field or with a word. Texts of users say nothing."""
-    assert judge(200, body) is result
+def test_an_error_is_not_an_unclear_answer(status, body, is_json_rpc, is_unclear):
+    assert judge(status, body, is_json_rpc=is_json_rpc) is Result.BAD_ANSWER
+    assert may_be_either(status, body, is_json_rpc=is_json_rpc) == is_unclear
 
 
 def test_the_reason_is_in_the_message():
@@ -255,6 +246,8 @@ def test_json_rpc_takes_objects_only(payload):
         (200, '{"error": {"code": []}}', Result.BAD_ANSWER),
         (200, '{"result": {"dtm_result": "FAILURE"}}', Result.REFUSED),
         (200, '{"result": "ONGOING"}', Result.ONGOING),
+        (200, '{"id": "FAILURE-7/01/action/1", "result": 1}', Result.DONE),
+        (200, r'{"id": "FAILURE-7/01/action/1", "result": "\u0046AILURE"}', Result.DONE),
         (200, r'{"result": "half a character: \ud83d"}', Result.DONE),
         (200, '{"error": {"code": -32603}}', Result.BAD_ANSWER),
         (200, '{"error": "x"}', Result.BAD_ANSWER),

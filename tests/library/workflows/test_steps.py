@@ -208,3 +208,21 @@ def test_a_call_that_was_accepted_does_not_excuse_another() -> None:
         for arguments, is_undo in (([1], False), ([1, 2], True), ([], True)):
             with pytest.raises(TypeError, match="cannot take these arguments"):
                 check_call(undo, arguments, is_undo=is_undo)
+
+
+@virtually
+async def test_an_unclear_answer_needs_attention_at_once(world: World) -> None:
+    url = "http://wallet.example/pay"
+    world.answers[url] = [Reply(200, '{"data": {"dtm_result": "FAILURE"}}')]
+
+    async def order(run: Run) -> None:
+        await run.post(url)
+        await run.event("shipped")
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await asyncio.sleep(0.5)
+        assert "an unclear answer" in await world.attention("1")
+        world.answers[url] = [Reply(200, "")]
+        await asyncio.sleep(10)
+        assert (await world.attention("1"), world.steps("1")) == ("", [f"01 {url} done"])

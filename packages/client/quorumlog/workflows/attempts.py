@@ -15,7 +15,7 @@ from .._protocol.hints import tx_command
 from .._protocol.redaction import redact
 from .._protocol.refusals import Refusal
 from ..databases import WrongUse
-from ..errors import Refused, RolledBack, Stopped
+from ..errors import Refused, RolledBack, Stopped, UnclearAnswer
 from ..tracing import has_tracer, span
 from ..values import NotStorable
 from .callers import CALLER
@@ -296,7 +296,7 @@ class Attempts:
         )
 
     def _note_failure(self, error: Exception) -> None:
-        """Log a failed attempt, and flag the workflow after too many."""
+        """Log a failed attempt, and flag the workflow after too many, or after an unclear answer."""
         self._failures += 1
         call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
         text = f"{type(error).__name__}: {redact(text_of(error))}"
@@ -304,7 +304,7 @@ class Attempts:
         logger.warning(
             "workflow %s: %s, has failed %d times: %s", gid, call, self._failures, text, exc_info=error
         )
-        if self._failures == self.execution.attempts_max:
+        if self._failures == self.execution.attempts_max or isinstance(error, UnclearAnswer):
             last = type(error).__name__ if self.execution.hides_values else text
             attention = f"{call}: {self._failures} failures in a row, the last one: {last}"
             self.execution.health.flag(self.operation.id, attention)

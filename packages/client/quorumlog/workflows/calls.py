@@ -11,12 +11,12 @@ from inspect import ismethod
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from .._protocol.answers import verdict
+from .._protocol.answers import UNCLEAR, UNCLEAR_ADVICE
 from .._protocol.entries import Entry
 from .._protocol.redaction import redact, redact_url, secrets_of
 from ..barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
 from ..databases import Source, use
-from ..errors import Refused
+from ..errors import Refused, UnclearAnswer
 from ..http import NO_ANSWER_IN_TIME
 from ..nodes import content_of, message_of
 from ..values import UNKNOWN, InvalidValue, NotStorable, from_json, parameters_of, signature_of
@@ -144,7 +144,9 @@ class Step(NamedTuple):
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
             params = self._parameters(entry, op, action_done=action_done)
             reply = await self.execution.world.post(url, params, content, timeout_s)
-            found = verdict(reply.status, reply.text)
+            found = reply.verdict
+            if found == UNCLEAR:
+                raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
             if found != "SUCCESS":
                 text = redact(message_of(reply), secrets_of({}, [url]))
                 if found == "FAILURE":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from ..._protocol.answers import verdict
+from ..._protocol.answers import DATABASE_FAILURE, UNCLEAR, UNCLEAR_ADVICE
 from ..._protocol.headers import merged
 from ..._protocol.redaction import redact, redact_url, secrets_of
 from ..._protocol.signing import signature_headers
@@ -56,7 +56,8 @@ class Calls(Transport):
             headers=merged(merged(_JSON, headers), signature),
             body=body,
         )
-        result = _VERDICTS.get(verdict(reply.status, reply.text), Verdict.FAILED)
+        found = reply.verdict
+        result = _VERDICTS.get(found, Verdict.FAILED)  # after an unclear answer, only a check-back decides
         if result is Verdict.SUCCEEDED and message.state == REVERSING:
             reason = describe(message.metadata)
             logger.info("message %s was reversed: %s", message.id, reason)
@@ -64,7 +65,10 @@ class Calls(Transport):
         if result is Verdict.SUCCEEDED:
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
-        text = redact(message_of(reply), secrets_of(self._credentials.headers_for(url), [url]))
+        said = UNCLEAR_ADVICE if found == UNCLEAR else message_of(reply)
+        if reply.status == 503 and said.startswith(DATABASE_FAILURE):
+            result = Verdict.DEFERRED
+        text = redact(said, secrets_of(self._credentials.headers_for(url), [url]))
         return AttemptResult(result, f"{redact_url(url)}: {status}{text}", reply.was_sent, refusal=text)
 
 
