@@ -18,6 +18,7 @@ import asyncpg
 import psycopg
 import pymysql
 import pytest
+from sqlalchemy import event
 
 from quorumlog import (
     Barrier,
@@ -59,6 +60,17 @@ async def test_what_was_prepared_is_committed_once(shop: Shop, coordinator: Fake
     coordinator.transactions[GID]["branches"].clear()  # as after a restore
     assert (await shop.call("action"), "earlier work under this id stands" in shop.body) == (409, True)
     assert "01" in coordinator.transactions[GID]["branches"], "so its rollback finds the conflict"
+
+
+@pytest.mark.parametrize("shop", ["postgres session", "postgres async session"], indirect=True)
+async def test_a_branch_with_a_listener_for_after_commit_is_refused(shop: Shop) -> None:
+    def work(session: Any) -> Any:
+        event.listen(getattr(session, "sync_session", session), "after_commit", receipts.append)
+        return sql(TAKE)(session)
+
+    receipts: list[object] = []
+    assert (await shop.call("action", work), "after_commit" in shop.body) == (400, True)
+    assert (shop.server.prepared(), shop.balance(), receipts) == ([], 100, [])
 
 
 @with_each_source

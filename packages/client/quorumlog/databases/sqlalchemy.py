@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, NoReturn
 
 import sqlalchemy
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
-from .base import Result, Values, Work, bind, logger, run_after_commit
+from .base import Result, Values, Work, bind, run_after_commit
 from .borrowed import Borrowed
 from .drivers import (
     check_encodable,
@@ -30,6 +30,7 @@ from .drivers import (
 )
 from .errors import RowExists, WrongUse
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
+from .prepared import Unsupported
 from .settings import Settings
 from .text import decoded
 
@@ -262,7 +263,11 @@ class Alchemy(Borrowed):
 
     def check_preparable(self) -> None:
         if isinstance(self._inner, Session) and self._inner.dispatch.after_commit:
-            _warn_of_listener_in_xa()
+            raise Unsupported(
+                "a session with a listener for after_commit cannot be used in an XA branch, which is"
+                " committed or rolled back by a later request. Give the branch a sessionmaker without that"
+                " listener, or the engine. Add a message to the outbox for what must follow, or use TCC"
+            )
 
     def is_closed(self) -> bool:
         return False  # its pool may close any connection. It marks a lost one in the exception instead
@@ -293,14 +298,6 @@ class AsyncAlchemy(Alchemy):
     async def _run(self, step: Callable[[], Result]) -> Result:
         result: Result = await self.handle.run_sync(lambda inner: step())
         return result
-
-
-@cache  # once in a process
-def _warn_of_listener_in_xa() -> None:
-    logger.warning(
-        "a listener for SQLAlchemy's after_commit runs when an XA branch is prepared. The branch is committed"
-        " or rolled back by a later request. Add a message to the outbox instead, or use TCC"
-    )
 
 
 def _ignore(session: Session) -> None:
