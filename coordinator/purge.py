@@ -9,12 +9,12 @@ from typing import NamedTuple
 from coordinator.errors import Unreadable
 from coordinator.execution.removals import remove
 from coordinator.storage import records
+from coordinator.storage.children import Parents, parent_of
 from coordinator.storage.kv import KV, KVUnavailable
 from coordinator.storage.queries import Page
 from coordinator.storage.records import Stored
 from coordinator.tools import Tools
 from coordinator.transaction import Transaction
-from coordinator.workflows.children import parent_of
 
 
 class Purge(NamedTuple):
@@ -31,11 +31,12 @@ async def purge(tools: Tools, page: Page, *, is_dry_run: bool) -> Purge:
     """Remove the transactions of a page, which must be finished. Raises KVUnavailable, UnknownVersion."""
     removable: list[Stored] = []
     kept: list[str] = []
+    parents = Parents(tools.kv)
     for found in {each.gid: each for each in page.transactions}.values():
         stored = await _read(tools.kv, found)
         if stored is not None and not stored.indexes:
             continue  # it was removed before
-        if stored is None or await _is_needed(tools.kv, stored.transaction):
+        if stored is None or await _is_needed(tools.kv, stored.transaction, parents):
             kept.append(found.gid)
         else:
             removable.append(stored)
@@ -53,10 +54,10 @@ async def purge(tools: Tools, page: Page, *, is_dry_run: bool) -> Purge:
     return Purge(purged, [*kept, *sorted(left)], page.next_cursor)
 
 
-async def _is_needed(kv: KV, finished: Transaction) -> bool:
-    """Return whether a transaction has a call in flight, or an unfinished parent in another service. A
-    tombstone names no parent, so that one could no longer learn how its child has ended."""
-    if finished.running():
+async def _is_needed(kv: KV, finished: Transaction, parents: Parents) -> bool:
+    """Return whether a transaction has a call in flight, a parent that needs it, or an unfinished parent in
+    another service. A tombstone names no parent, so that one could no longer learn how its child ended."""
+    if finished.running() or await parents.need(finished):
         return True
     try:
         gid = await parent_of(kv, finished.gid) if finished.model == "workflow" else ""

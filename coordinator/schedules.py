@@ -235,6 +235,7 @@ class Schedules:
             schedule.per_minute,
             turn.begins,
             function=schedule.function,
+            has_journal=not self._tools.outdated_members(),
         )
         return await self._create(transaction, schedule.service, run, moved) is not None
 

@@ -35,8 +35,9 @@ from coordinator.errors import (
     Unreadable,
 )
 from coordinator.storage import encoding, journals, workflows
+from coordinator.storage.children import parent_of
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Worker, children
+from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Worker
 from quorumlog._protocol import responses
 from quorumlog._protocol.commands import (
     read_append,
@@ -208,7 +209,8 @@ class _Batch:
         if not parent or not await self._flows.is_child(gid, parent, self._worker.service):
             child = await self._coordinator.get(gid)
             if child is None:
-                return responses.missing()
+                may_have_run = await self._flows.may_have_forgotten(parent)
+                return responses.over() if may_have_run else responses.missing()
             if await self._may_know_end(gid, parent):
                 return responses.over(
                     child.status, is_stopped=child.is_stopped, may_be_committed=child.may_be_committed
@@ -222,7 +224,7 @@ class _Batch:
 
     async def _may_know_end(self, gid: str, parent: str) -> bool:
         """Return whether a workflow is of this worker's service, or the child of one that is."""
-        is_child = bool(parent) and await children.parent_of(self._flows.tools.kv, gid) == parent
+        is_child = bool(parent) and await parent_of(self._flows.tools.kv, gid) == parent
         try:
             await self._flows.of_service(parent if is_child else gid, self._worker.service)
         except NotFound:

@@ -31,6 +31,7 @@ from quorumlog._protocol.commands import (
     read_event_name,
     read_message,
     read_name,
+    read_parent,
 )
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.payload_digests import FORMAT, read_digest
@@ -102,7 +103,8 @@ class Workflows:
         reason = body.text("data")[:REASON_CHARACTERS_MAX]
         if body.flag("prevent_start"):
             service = _bound_service(request) or read_name(body, "service")
-            await self._coordinator.workflows.prevent_start(service, bodies.read_gid(body))
+            gid = bodies.read_gid(body)
+            await self._coordinator.workflows.prevent_start(service, gid, read_parent(body, gid))
         gid = await self._own_gid(request, body.text("service") or None)
         await self._coordinator.roll_back(gid, request.caller, reason, cause="cancelled")
         return answer({})

@@ -1,6 +1,6 @@
 """Removes finished transactions after a while, so that a busy coordinator does not fill the store.
 
-    finished     kept in full for the retention period that the operator has set
+    finished     kept in full for the retention period that the operator has set, and while a parent needs it
     removed      a tombstone keeps the id and the outcome for a further period, to answer late retries
     forgotten    the tombstone is deleted, and the id can be used again
 
@@ -24,6 +24,7 @@ from coordinator.execution.bulk import try_write, write_all
 from coordinator.execution.calls import Epoch
 from coordinator.execution.removals import HELD_BYTES_MAX, remove
 from coordinator.storage import encoding, keys, records, tombstones
+from coordinator.storage.children import Parents
 from coordinator.storage.kv import Item, KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import forgetting_write
@@ -123,7 +124,7 @@ class _Retention:
         """Remove transactions, given their index entries. The next full scan finds those that are left."""
         loop, kv, steady = asyncio.get_running_loop(), self._tools.kv, self._tools.clock.steady
         due: list[Stored] = []
-        stale, characters = [], 0
+        stale, characters, parents = [], 0, Parents(kv)
         for number, item in enumerate(items, 1):
             if number % BATCH == 0:
                 await asyncio.sleep(0)
@@ -137,7 +138,7 @@ class _Retention:
                 continue
             transaction = stored.transaction
             finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
-            if finished_ms + self._retention_ms > steady.at_least():
+            if finished_ms + self._retention_ms > steady.at_least() or await parents.need(transaction):
                 self._reading_s += loop.time() - began_s
                 continue
             due.append(stored)

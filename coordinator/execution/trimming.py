@@ -25,6 +25,7 @@ from typing import Final
 from coordinator.errors import Unreadable
 from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
 from coordinator.storage import encoding, keys, packing, records
+from coordinator.storage.children import Parents
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
 from coordinator.storage.removal import trimmed_range
 from coordinator.storage.tombstones import SEGMENTS_BATCH
@@ -73,16 +74,18 @@ class Trimmer:
         newest, count = keys.age(max(self._tools.unix_ms() - self._retention_s * 1000, 0)), 0
         for index in (keys.status_prefix(status) for status in Status if status.is_final):
             async for entries in self._read(index + newest, prefix_end(index)):
-                count += await self._delete([await self._to_trim(keys.gid_of(each.key)) for each in entries])
+                parents = Parents(self._kv)
+                ranges = [await self._to_trim(keys.gid_of(each.key), parents) for each in entries]
+                count += await self._delete(ranges)
         return count
 
-    async def _to_trim(self, gid: str) -> tuple[str, str] | None:
+    async def _to_trim(self, gid: str, parents: Parents) -> tuple[str, str] | None:
         """Return the range of keys that a transaction no longer needs; None if it must stay as it is."""
         try:
             stored, state = await records.read(self._kv, gid), await self._kv.get(keys.state_key(gid))
         except (encoding.UnknownVersion, Unreadable):
             return None
-        if stored is None or state is None or stored.was_removed:
+        if stored is None or state is None or stored.was_removed or await parents.need(stored.transaction):
             return None
         transaction = stored.transaction
         finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms

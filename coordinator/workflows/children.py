@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordinator.storage import journals, records, workflows
+from coordinator.storage import records, workflows
+from coordinator.storage.children import parent_of
 from coordinator.storage.kv import KV
 from coordinator.transaction import Status
 from coordinator.workflows.index import Index
@@ -42,9 +43,3 @@ async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
             )
         )
     return ends
-
-
-async def parent_of(kv: KV, gid: str) -> str:
-    """Return the parent of a workflow that has ended; "" if it had none, or has been removed."""
-    item = await kv.get(journals.parent_key(gid))
-    return "" if item is None else item.value.decode(errors="replace")

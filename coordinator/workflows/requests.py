@@ -218,7 +218,7 @@ class Workflows:
             decision = await self.decide_claim(
                 worker, workflow, run, takes_suspect=takes_suspect, gets_slot=gets_slot
             )
-            return decision if decision.run.starts == run.starts else await workflow.after_claim(decision)
+            return decision if decision.run.starts == run.starts else await workflow.with_journal(decision)
 
         return await self.apply_claim(worker, gid, decide)
 
@@ -428,10 +428,21 @@ class Workflows:
             if not (run and run.parent) and await self._while_running(parent, scope) is not None:
                 await self.store.apply(caller.service, gid, decide)
 
-    async def prevent_start(self, service: str, gid: str) -> None:
-        """Store a workflow as rolled back unless its id is in use, so that a late start is rejected."""
+    async def may_have_forgotten(self, caller: str) -> bool:
+        """Return whether a workflow is so old that one which it has started may be forgotten by now. If not,
+        an unknown id proves that it has started none under that id."""
+        with TRANSLATING_ERRORS:
+            stored = await records.read(self.tools.kv, caller) if caller else None
+        now_ms = max(self.tools.unix_ms(), self.tools.clock.steady.now())
+        forgotten_ms = now_ms - self.tools.id_retention_s * 1000
+        return stored is not None and stored.transaction.created_unix_ms <= forgotten_ms
+
+    async def prevent_start(self, service: str, gid: str, caller: str = "") -> None:
+        """Store a workflow as rolled back unless its id is in use, so that a late start by the workflow
+        `caller` is rejected."""
         cancelled = workflows.new(gid, service, NEVER_STARTED, "[[], {}]")
-        cancelled.status, cancelled.effects = Status.FAILED, Effects.NONE
+        cancelled.status = Status.FAILED
+        cancelled.effects = Effects.POSSIBLE if await self.may_have_forgotten(caller) else Effects.NONE
         cancelled.rollback_reason = CANCELLED_BEFORE_START
         cancelled.created_unix_ms = cancelled.updated_unix_ms = self.tools.unix_ms()
         self.tools.finish(cancelled)
@@ -467,7 +478,7 @@ class Workflows:
         async def decide(workflow: Workflow) -> Decision:
             if await was_sent():
                 return Decision(workflow.run)
-            if not workflow.run.has_journal:
+            if not workflow.run.has_journal and (workflow.run.starts or not workflow.is_claimable):
                 raise TooNew(f"workflow {gid} can get messages only once a worker of this release has run it")
             try:
                 decision = machine.send_message(
@@ -480,7 +491,7 @@ class Workflows:
                 workflow.deletes.append(journals.message_key(gid, oldest.value.decode()))
             workflow.puts |= {key: digest, place: message_id.encode()}
             workflow.action = f"send message {name}"
-            return decision
+            return await workflow.with_journal(decision)
 
         try:
             applied = await self.store.apply(service, gid, decide, operator)

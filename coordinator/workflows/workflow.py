@@ -70,9 +70,9 @@ class Workflow:
         """Return its state with a workflow that waits for it, unless another one was first."""
         return self.run._replace(parent=parent) if parent and not self.run.parent else self.run
 
-    async def after_claim(self, claimed: Decision) -> Decision:
-        """Complete the decision that gives it to a worker of this release."""
-        return claimed
+    async def with_journal(self, decision: Decision) -> Decision:
+        """Complete a decision that needs a journal: a claim by a worker of this release, or a message."""
+        return decision
 
     def keep_event(self, sent: Decision, name: str, data: str, digest: bytes) -> Decision:
         """Complete the decision that accepts an event, so that a duplicate is recognized."""

@@ -42,9 +42,9 @@ class LegacyWorkflow(Workflow):
         """Rewriting the state would end the owner's claim."""
         return self.run if self.run.process else super().with_parent(parent)
 
-    async def after_claim(self, claimed: Decision) -> Decision:
+    async def with_journal(self, decision: Decision) -> Decision:
         reason = (await self.stored()).transaction.rollback_reason
-        return machine.convert(claimed, reason, self._tools.unix_ms())
+        return machine.convert(decision, self.run.starts, reason, self._tools.unix_ms())
 
     def keep_event(self, sent: Decision, name: str, data: str, digest: bytes) -> Decision:
         mailbox = self._index.service(self.service).mailboxes.get(self.gid, {})

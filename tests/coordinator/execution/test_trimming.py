@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict
-from coordinator.storage import digests, encoding, keys, records, tombstones, workflows
+from coordinator.storage import digests, encoding, journals, keys, records, tombstones, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import removal_write
@@ -199,3 +199,16 @@ async def test_only_expired_segments_are_deleted() -> None:
         world.disk.write(Write(puts=dict(tombstones.filled(segments))))
         await start_full(world)
         assert [bool(await world.client.get(gid)) for gid in ("expired", "kept")] == [False, True]
+
+
+@pytest.mark.parametrize("outcome", ["failed", "done"])
+@virtually
+async def test_a_child_stays_until_its_parent_has_its_outcome(outcome: str) -> None:
+    journal = [{"kind": "child", "id": "01", "name": "g"}, {"kind": outcome, "id": "01"}]
+    links = {journals.parent_key("g"): b"p", journals.chunk_key("p", 0): encoding.encode(journal)}
+    async with EmptyWorld() as world:
+        store(world, finished(of_kind("workflow")))
+        store(world, replace(workflows.new("p", "shop", "trip", "[]"), status=Status.SUBMITTED))
+        world.disk.write(Write(puts=links))
+        await start_full(world)
+        assert ("request" in keys_of(world, "g")) == (outcome == "failed")

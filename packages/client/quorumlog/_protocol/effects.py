@@ -56,7 +56,9 @@ def effects_of_workflow(
         return Effects.UNEXPECTED
     if reported is None:
         reported = any(entry.kind in ("cancel", "child", "request") for entry in journal)
-    has_gaps = any(entry.kind in ("converted", "rewound") for entry in journal)
+    has_gaps = any(
+        entry.kind == "rewound" or (entry.kind == "converted" and entry.start) for entry in journal
+    )
     return Effects.POSSIBLE if standing or reported or has_gaps else Effects.NONE
 
 

@@ -207,17 +207,17 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
     return _notify(run, [entry])._replace(attention=cleared)
 
 
-def convert(claimed: Decision, reason: str, unix_ms: int) -> Decision:
-    """Begin a journal for a workflow that has none, as part of the claim of a worker that can read one.
+def convert(decision: Decision, starts: int, reason: str, unix_ms: int) -> Decision:
+    """Begin a journal for a workflow that has none, with the entries of a decision.
 
-    What the workflow has stored so far stays where it is, and the entry `converted` stands for it. `reason`
-    is that of its rollback, if one has begun.
+    What the workflow has stored so far stays where it is, and the entry `converted` stands for it. `starts`
+    is how many workers have had it, and `reason` is that of its rollback, if one has begun.
     """
-    run = claimed.run._replace(has_journal=True, length=0)
-    entries = [Entry("converted", at=unix_ms, start=run.starts - 1)]
+    run = decision.run._replace(has_journal=True, length=0)
+    entries = [Entry("converted", at=unix_ms, start=starts)]
     if run.is_aborting:
         entries.append(Entry("cancel", data=reason))
-    return _notify(run, [*entries, *claimed.entries])._replace(attention=claimed.attention)
+    return _notify(run, [*entries, *decision.entries])._replace(attention=decision.attention)
 
 
 def flag(run: Run, why: str, attention: str) -> Decision:

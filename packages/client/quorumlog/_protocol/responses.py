@@ -64,7 +64,7 @@ def over(status: Status | None = None, *, is_stopped: bool = False, may_be_commi
 
 
 def missing() -> Json:
-    """A rollback need not wait for a workflow, since the cluster knows none with its id."""
+    """A rollback need not wait for a workflow, since none with its id was ever created."""
     return {**over(), "missing": True}
 
 

@@ -64,7 +64,7 @@ class Rewind:
         self._first: dict[str, Entry] = {}
         """The first entry of each step."""
         for entry in self._entries:
-            if entry.kind == "converted":
+            if entry.kind == "converted" and entry.start:
                 raise Conflict("it began under a release that kept no journal")
             if entry.kind in ASKED_KINDS:
                 self._first.setdefault(entry.id, entry)

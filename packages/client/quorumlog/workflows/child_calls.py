@@ -148,7 +148,7 @@ class ChildCall:
             is_started = self._gid in self._children.started
             body: dict[str, object] = {"data": reason}
             if may_be_missing and is_started and self._execution.replay.rollback:  # a rerun needs the id
-                body["prevent_start"] = True
+                body |= {"prevent_start": True, "parent": self._execution.gid}
             try:
                 await self._ask(self._client.tell(self._gid, "cancel", body))
             except WorkflowNotFound:

@@ -47,7 +47,7 @@ class Ended(NamedTuple):
     may_be_committed: bool | None = None
     """Whether some of its work may stand. None if the coordinator has not said."""
     is_missing: bool = False
-    """For a child that a rollback has cancelled: whether the cluster knows no workflow with its id."""
+    """For a child that a rollback has cancelled: whether it is certain that it was never created."""
 
     @classmethod
     def of(cls, answer: Answer) -> Ended:
