@@ -24,7 +24,7 @@ from kvstore.client.errors import AppliedWithFault, ClientError
 from kvstore.client.failover import Failover
 from kvstore.client.history import HistoryEvent, history
 from kvstore.client.lease import Lease
-from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader
+from kvstore.client.lock import LOCK_TTL_S, Lock, follow_leader, leader_among
 from kvstore.client.login import Login
 from kvstore.client.operations import Delete, Put, Range, SortOrder, SortTarget, Txn, prefix_range
 from kvstore.client.prefix_cache import follow_prefix
@@ -591,11 +591,11 @@ class Client:
     async def leader(self, name: StrOrBytes, *, timeout_s: float | None = None) -> results.KeyValue | None:
         """Return the key of the leader of the election `name`, or of the holder of that lock; None if there
         is none. Its `create_revision` is the fencing token."""
-        low, end = prefix_range(to_bytes("name", name) + b"/")
+        prefix = to_bytes("name", name) + b"/"
         found = await self.range(
-            low, end, sort_target="CREATE", sort_order="ASCEND", limit=1, timeout_s=timeout_s
+            *prefix_range(prefix), sort_target="CREATE", sort_order="ASCEND", limit=1, timeout_s=timeout_s
         )
-        return found.kvs[0] if found.kvs else None
+        return leader_among(prefix, found)
 
     def watch_leader(self, name: StrOrBytes) -> AsyncGenerator[results.KeyValue, None]:
         """Yield the key of the elected leader: now, and whenever the leader or its value changes."""

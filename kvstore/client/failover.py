@@ -24,6 +24,7 @@ from typing import Any, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from kvstore.client.arguments import check_seconds
+from kvstore.client.cancellation import despite_cancellation
 from kvstore.client.connection import (
     MESSAGE_BYTES_MAX,
     RANGE,
@@ -141,10 +142,14 @@ class Failover:
         checks = [task for watchdog in self._watchdogs for task in watchdog.cancel()]
         if connections:
             checks += self._nearest.cancel()
-        if checks:
-            await asyncio.wait(checks)
-        for connection in connections.values():
-            await connection.close()
+
+        async def disconnect() -> None:
+            if checks:
+                await asyncio.wait(checks)
+            for connection in connections.values():
+                await connection.close()
+
+        await despite_cancellation(disconnect)
 
     async def ask(
         self, endpoint: str, method: Method[Response], request: Message, timeout_s: float | None = None

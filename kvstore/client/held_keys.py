@@ -1,7 +1,7 @@
 """Recognizes the keys of locks, elections and registrations, which `Client.undo_to` leaves to their holders.
 
-A holder follows only its lease, so it would not notice that its key is gone. The store does not record
-whether anybody renews a lease, so these keys are told from keys with a TTL by their names and lease ids.
+A holder notices only at its next renewal that its key is gone, if at all. The store does not record whether
+anybody renews a lease, so these keys are told from keys with a TTL by their names and lease ids.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from typing import ClassVar, Final
 
 from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds
+from kvstore.client.cancellation import despite_cancellation
 from kvstore.client.errors import ClientError, Fault, RequestRefused
 from kvstore.client.failover import Failover
 from kvstore.client.renewal_streams import RenewalStreams
@@ -57,8 +58,8 @@ def slept_s() -> float:
 
 
 class LeaseLost(RequestRefused):
-    """The lease has expired or was revoked, or may expire at any moment. Work that depends on it must
-    stop."""
+    """The lease has expired or was revoked, may expire at any moment, or its lock's key was deleted. Work
+    that depends on it must stop."""
 
     fault: ClassVar[Fault] = "cluster"
 
@@ -66,7 +67,10 @@ class LeaseLost(RequestRefused):
         super().__init__(f"the lease {lease_id:x} is lost", code="NOT_FOUND")
 
     def __str__(self) -> str:
-        return f"{self.message}: no server renewed it in time, somebody revoked it, or the client was closed"
+        return (
+            f"{self.message}: no server renewed it in time, somebody revoked it or deleted the lock's key, "
+            "or the client was closed"
+        )
 
 
 class Lease:
@@ -93,6 +97,9 @@ class Lease:
         self.verify: Callable[[], Awaitable[object]] | None = None
         """Called when a recovered cluster first renews the lease, since that may lack writes on which the
         holder relies. If the result is false, the lease counts as lost."""
+        self.verifies_each_renewal = False
+        """If True, `verify` is also called after each renewal. A call that fails or hangs decides nothing."""
+        self._verifying: asyncio.Task[None] | None = None
 
     @property
     def is_held(self) -> bool:
@@ -135,14 +142,20 @@ class Lease:
         exception: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._renewing.cancel()
+        tasks = [task for task in (self._renewing, self._verifying) if task is not None]
+        for task in tasks:
+            task.cancel()
+
+        async def leave() -> None:
+            await asyncio.wait(tasks)
+            await self._revoke()
+
         try:
             await self._expiry.__aexit__(exception_type, exception, traceback)
         except TimeoutError:
             raise LeaseLost(self.id) from exception
         finally:
-            await asyncio.wait([self._renewing])
-            await self._revoke()
+            await despite_cancellation(leave)
 
     async def _renew(self) -> None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
@@ -176,6 +189,19 @@ class Lease:
             self._expiry.reschedule(sent_s + response.TTL)
             self._slept_s = sent_slept_s
             delay_s = self._until_renewal_s()
+            is_verifying = self._verifying is not None and not self._verifying.done()
+            if self.verify and self.verifies_each_renewal and not is_verifying:
+                self._verifying = asyncio.create_task(self._lose_unless(self.verify))
+        self._lose()
+
+    async def _lose_unless(self, verify: Callable[[], Awaitable[object]]) -> None:
+        try:
+            if not await verify():
+                self._lose()
+        except ClientError as error:
+            logger.info("the keys of the lease %x could not be checked: %s", self.id, error)
+
+    def _lose(self) -> None:
         if not self._expiry.expired():
             self._expiry.reschedule(self._now_s())
 

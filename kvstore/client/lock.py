@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, aclosing, suppress
 from types import TracebackType
 from typing import ClassVar, Final
@@ -54,7 +54,8 @@ class LockTimeout(Unavailable):
 class Lock:
     """A distributed lock that is acquired on entering the `async with` block, and released on leaving it.
 
-    If the lock's lease is lost, the block is cancelled, and `async with` raises LeaseLost.
+    If the lock's lease is lost, or a renewal finds that its key was deleted, the block is cancelled, and
+    `async with` raises LeaseLost.
     """
 
     def __init__(
@@ -73,7 +74,7 @@ class Lock:
         self._prefix = to_bytes("name", name) + b"/"
         self._value = to_bytes("value", value)
         self._lease = client.lease(ttl_s)
-        self._lease.is_revoked_if_lost = True
+        self._lease.is_revoked_if_lost = self._lease.verifies_each_renewal = True
         self._lease_file = None if lease_file is None else LeaseFile(lease_file)
         self._held = AsyncExitStack()
         self._is_used = self._is_taken = False
@@ -86,8 +87,8 @@ class Lock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is certainly still held. This is accurate immediately after a process pause, and
-        can be read from any thread."""
+        """Whether the lock is still held. This is accurate immediately after a process pause, and can be read
+        from any thread. If somebody deletes the key or revokes the lease, the next renewal notices that."""
         return self._is_taken and self._lease.is_held
 
     @property
@@ -108,6 +109,7 @@ class Lock:
             )
         self._is_used = True
         self._has_seen_others = False
+        self._lease.verify = None  # a waiter is not first
         try:
             await self._acquire_in_time()
         except BaseException:
@@ -238,12 +240,18 @@ def _text(name: bytes) -> str:
     return printable(name.decode(errors="replace"))
 
 
+def leader_among(prefix: bytes, kvs: Iterable[KeyValue]) -> KeyValue | None:
+    """Return the oldest of an election's keys, if it is a candidate's. Behind any other key, all wait."""
+    oldest = min(kvs, key=lambda kv: kv.create_revision, default=None)
+    return oldest if oldest and oldest.lease and oldest.key == prefix + b"%x" % oldest.lease else None
+
+
 async def follow_leader(client: BasicClient, name: StrOrBytes) -> AsyncGenerator[KeyValue, None]:
     """See `Client.watch_leader`."""
-    last = None
-    async with aclosing(states(client, to_bytes("name", name) + b"/")) as found:
+    last, prefix = None, to_bytes("name", name) + b"/"
+    async with aclosing(states(client, prefix)) as found:
         async for candidates in found:
-            leader = min(candidates.kvs.values(), key=lambda kv: kv.create_revision, default=None)
+            leader = leader_among(prefix, candidates.kvs.values())
             if leader is not None and leader != last:
                 last = leader
                 yield leader

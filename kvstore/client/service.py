@@ -9,6 +9,7 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Final
 
+from kvstore.client.cancellation import despite_cancellation
 from kvstore.client.errors import ClientError
 from kvstore.client.interface import BasicClient
 from kvstore.client.lease import LeaseLost
@@ -56,7 +57,7 @@ class Registration:
 
     async def _end(self) -> None:
         self._keeping.cancel()
-        await asyncio.wait([self._keeping])
+        await despite_cancellation(lambda: asyncio.wait([self._keeping]))
         if not self._keeping.cancelled():
             self._keeping.result()
 

@@ -43,14 +43,11 @@ class SyncLock:
 
     @property
     def is_held(self) -> bool:
-        """False once the lock is released, or lost because its lease could not be renewed in time."""
+        """False once the lock is released, or lost: it was not renewed in time, or its key was deleted."""
         return self._lock.is_held and self._blocking is not None and not self._blocking.is_ending.is_set()
 
     def check(self) -> None:
-        """Raise LeaseLost unless the lock is held. Call this before each step that needs mutual exclusion.
-
-        It checks only the lease, and does not notice if another client deletes the lock's key.
-        """
+        """Raise LeaseLost unless the lock is held. Call this before each step that needs mutual exclusion."""
         if not self.is_held:
             raise LeaseLost(self._lock.lease_id)
 

@@ -93,7 +93,9 @@ class Request:
 
     @property
     def is_probe(self) -> bool:
-        """Whether clients send such a request on their own, to check a node or to open a session."""
+        """Whether clients send such a request on their own: to check a node or a lock, or open a session."""
+        if self.is_grpc and self.operation == "range":  # `Lock._is_first`, with each renewal
+            return bool(self.message.max_create_revision) and self.message.limit == 2
         if self.is_grpc:
             return not self.body and self.operation == OTHER
         return (self.method, self.path) == ("GET", "/v1/ready")

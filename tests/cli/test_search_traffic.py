@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.client import LeaseStatus
+from kvstore.client import Client, LeaseStatus
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
@@ -47,6 +47,16 @@ def test_only_the_first_renewal_of_each_lease_gets_cases():
     events = Events()
     found = [events.at_request(sent(request("LeaseKeepAlive", ID=n)), is_own=False) for n in (7, 7, 3, 7)]
     assert [event and event.numbers[b""] for event in found] == [1, None, 2, None]
+
+
+async def test_a_holders_check_of_its_lock_gets_no_cases():
+    client = Client("127.0.0.1:1")
+    client._calls.read = AsyncMock(return_value=rpc_pb2.RangeResponse())
+    lock = client.lock("job")
+    lock.token = 7
+    await lock._is_first()
+    check = Request("", "/s/Range", client._calls.read.call_args.args[1].SerializeToString())
+    assert Events().at_request(sent(check), is_own=False) is None
 
 
 @pytest.mark.parametrize("order", [(7, 3, 5), (5, 3, 7)])

@@ -21,6 +21,7 @@ from ._protocol.headers import check_headers, given_headers
 from ._protocol.signing import Secrets, configured_keys
 from .acks import Ack, read_ack
 from .barrier import Barrier, IdReused, Json
+from .cancellation import despite_cancellation
 from .databases import Source, Work, use
 from .errors import (
     AlreadyCommitted,
@@ -150,7 +151,7 @@ class Coordinator:
 
     async def close(self) -> None:
         """Close the connections."""
-        await self._nodes.close()
+        await despite_cancellation(self._nodes.close)
 
     async def submit(self, saga: Saga) -> Ack:
         """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
@@ -253,7 +254,7 @@ class Coordinator:
                 if await self._abort(transaction, error, refusals):
                     phase._note_abort(error)
             raise
-        phase.ack = await self._post("submit", transaction.to_wire())
+        phase.ack = await self._decide("submit", transaction.to_wire())
 
     @asynccontextmanager
     async def _checking_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
@@ -327,7 +328,7 @@ class Coordinator:
         if has_fingerprint:
             body |= {payload_digests.FIELD: digest, redeliveries.COMMITTED_FIELD: committed}
         try:
-            await self._post("submit", body)
+            await self._decide("submit", body)
         except PolicyUnmet:
             pass  # the prepared message has met the policy, so a check-back could replace this request
         except (Unavailable, OutcomeUnknown):
@@ -419,6 +420,10 @@ class Coordinator:
                 " stored: retry with the same id, which raises RolledBack if it has timed out by then",
             ) from error
 
+    async def _decide(self, path: str, body: Mapping[str, Any]) -> Ack:
+        """Submit or abort a prepared transaction, which would otherwise wait for its timeout."""
+        return await despite_cancellation(partial(self._post, path, body))
+
     async def _post(self, path: str, body: Mapping[str, Any]) -> Ack:
         return read_ack(ack_field_of(await self._request(path, body)), body["gid"])
 
@@ -468,7 +473,7 @@ class Coordinator:
         body = {"gid": transaction.gid, "trans_type": transaction.KIND, "rollback_reason": reason}
         try:
             with suppress(PolicyUnmet):  # it is carried out
-                await self._post("abort", body)
+                await self._decide("abort", body)
         except Stopped as stopped:
             if isinstance(error, RolledBack):
                 raise stopped from error

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path
 
+import anyio
 import pytest
 
 from kvstore.client import (
@@ -189,6 +190,116 @@ async def test_an_election_tells_who_won(endpoint: str, key: str) -> None:
         await asyncio.gather(*(win(client, value) for value in "abc"))
         assert await client.leader(key) is None
         assert [await first, await anext(leaders), await anext(leaders)] == won
+
+
+@pytest.mark.parametrize("ttl_s", [None, 60])
+async def test_a_plain_key_is_no_leader(endpoint: str, key: str, ttl_s: int | None) -> None:
+    async with WatchingClient(endpoint) as client, aclosing(client.watch_leader(key)) as leaders:
+        await client.put(key + "/config", "plain", ttl_s=ttl_s)
+        assert await client.leader(key) is None
+        first = asyncio.create_task(anext(leaders))
+        waiting = asyncio.create_task(client.waits.wait())
+        await asyncio.wait([first, waiting], return_when=asyncio.FIRST_COMPLETED)
+        await client.delete(key + "/config")
+        async with client.elect(key, "me"):
+            assert (await first).value == b"me"
+
+
+@pytest.fixture
+def frequent_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Lease, "_until_renewal_s", lambda _: 0.01)
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+async def test_a_holder_learns_that_its_key_was_deleted(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client, asyncio.timeout(30):
+        with pytest.raises(LeaseLost, match="deleted the lock's key"):
+            async with client.elect(key, "me", ttl_s=3600) as elected:
+                await client.delete(elected.key)
+                await asyncio.Event().wait()
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+def test_a_blocking_holder_learns_that_its_key_was_deleted(endpoint: str, key: str) -> None:
+    with SyncClient(endpoint) as client, pytest.raises(LeaseLost), client.lock(key, ttl_s=3600) as lock:
+        client.delete(lock.key)
+        lock.sleep(30)
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+async def test_a_lock_that_is_taken_again_may_wait_through_renewals(endpoint: str, key: str) -> None:
+    async with WatchingClient(endpoint) as client:
+        again = client.lock(key, ttl_s=3600)
+
+        async def hold() -> None:
+            async with again:
+                pass
+
+        await hold()
+        async with client.lock(key):
+            holding = asyncio.create_task(hold())
+            await client.waits.wait()
+            await asyncio.wait([holding], timeout=0.1)
+        await holding
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+@virtually
+async def test_a_check_that_fails_is_no_loss(hangs: bool) -> None:
+    class Calls:
+        has_password = False
+
+        async def write(self, *arguments: object) -> object:
+            return rpc_pb2.LeaseGrantResponse(ID=1, TTL=9), {}
+
+        async def read(self, *arguments: object, silence_s: float) -> object:
+            return rpc_pb2.LeaseKeepAliveResponse(ID=1, TTL=9)
+
+    async def fail() -> None:
+        await asyncio.sleep(40 if hangs else 0)
+        raise Unavailable("no answer", code="UNAVAILABLE")
+
+    async with Lease(Calls(), 9) as lease:
+        lease.verify, lease.verifies_each_renewal = fail, True
+        await asyncio.sleep(100)
+        assert lease.is_held
+
+
+@pytest.mark.parametrize("block", ["lock", "lease", "registration"])
+def test_a_block_that_anyio_cancels_lets_go_before_the_loop_ends(endpoint: str, key: str, block: str) -> None:
+    async def hold() -> bytes:
+        with anyio.CancelScope() as scope:
+            async with Client(endpoint) as client, AsyncExitStack() as stack:
+                enter = stack.enter_async_context
+                if block == "lock":
+                    held = (await enter(client.lock(key, ttl_s=3600))).key
+                elif block == "lease":
+                    await client.put(held := key.encode(), lease=(await enter(client.lease(3600))).id)
+                else:
+                    held = (await enter(client.service_register("left", "a:1", ttl_s=3600))).instance.key
+                scope.cancel()
+                await asyncio.Event().wait()
+        return held
+
+    held = asyncio.run(hold())
+    with SyncClient(endpoint) as client:
+        assert client.get(held) is None
+
+
+async def test_a_lock_is_released_however_often_it_is_cancelled(endpoint: str, key: str) -> None:
+    is_held = asyncio.Event()
+
+    async def hold() -> None:
+        async with Client(endpoint) as client, client.lock(key, ttl_s=3600):
+            is_held.set()
+            await asyncio.Event().wait()
+
+    holding = asyncio.create_task(hold())
+    await is_held.wait()
+    while holding.cancel():  # noqa: ASYNC110  # in each iteration of the event loop
+        await asyncio.sleep(0)
+    async with Client(endpoint) as client:
+        assert holding.cancelled() and await client.leader(key) is None
 
 
 def lose(lock: Lock) -> None:

@@ -182,7 +182,8 @@ async def test_a_watch_that_missed_nothing_is_current_without_a_progress_notific
 
 async def test_closing_the_client_ends_its_watches(endpoint: str, key: str) -> None:
     async with Client(endpoint) as client:
-        start = (await client.put(key + "/1")).header.revision
+        lease = await client.lease_grant(60)
+        start = (await client.put(f"{key}/{lease:x}", lease=lease)).header.revision
         watches = client.watch_prefix(key, start_revision=start), client.watch_leader(key)
         for watch in watches:
             await anext(watch)
@@ -195,7 +196,8 @@ async def test_closing_the_client_ends_its_watches(endpoint: str, key: str) -> N
 
 def test_closing_the_client_ends_the_watches_of_other_threads(endpoint: str, key: str) -> None:
     with ThreadPoolExecutor(2) as pool, SyncClient(endpoint) as client:
-        start = client.put(key + "/1").header.revision
+        lease = client.lease_grant(60)
+        start = client.put(f"{key}/{lease:x}", lease=lease).header.revision
         watches = client.watch_prefix(key, start_revision=start), client.watch_leader(key)
         for watch in watches:
             next(watch)
