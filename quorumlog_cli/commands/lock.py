@@ -8,12 +8,7 @@ import sys
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.commands.program import (
-    check_program,
-    run_program,
-    sigterm_event,
-    take_sigterm_for_ctrl_c,
-)
+from quorumlog_cli.commands.program import Interrupts, check_program
 from quorumlog_cli.console.arguments import CommandParser, add_command, whole_seconds
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
@@ -32,7 +27,8 @@ Wait until nobody else has the lock NAME, take it, print its key and its fencing
 interrupted. `etcdctl lock` uses the same locks.
 
 With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock when it ends. It finds the token
-in its environment, as QUORUMLOG_LOCK_TOKEN. If the lock is lost, PROGRAM is terminated.
+in its environment, as QUORUMLOG_LOCK_TOKEN. If this command is interrupted or loses the lock, it first ends
+PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
 
 The token of each holder is larger than those of all holders before. Send it with every write to other
 systems, and let them reject smaller ones: a holder may be paused, and resume after somebody else has taken
@@ -51,7 +47,8 @@ and lead until interrupted. VALUE tells others who leads, such as an address. `e
 the same elections.
 
 With "-- PROGRAM", run PROGRAM without a shell instead, and resign when it ends. It finds the token in its
-environment, as QUORUMLOG_ELECT_TOKEN. If the leadership is lost, PROGRAM is terminated.
+environment, as QUORUMLOG_ELECT_TOKEN. If this command is interrupted or loses the leadership, it first ends
+PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
 
 The token of each leader is larger than those of all leaders before. `quorumlog lock --help` says what it is
 for.
@@ -126,15 +123,15 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
         raise UsageError("--ttl must be at least 1")
 
     async def action(client: Client, output: Output) -> Exit:
-        take_sigterm_for_ctrl_c()  # so that a waiter leaves the queue
         notice = _say_later(f"quorumlog {args.command}", "waiting: others were first, or no leader answers")
-        async with client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl) as held:
-            notice.cancel()
-            if args.program:
-                prefix = b"QUORUMLOG_" + args.command.upper().encode()
-                variables = {prefix + b"_KEY": held.key, prefix + b"_TOKEN": b"%d" % held.token}
-                return await run_program(args.program, args.command, variables)
-            with sigterm_event() as terminated:
+        with Interrupts() as interrupts:
+            async with client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl) as held:
+                notice.cancel()
+                if args.program:
+                    prefix = b"QUORUMLOG_" + args.command.upper().encode()
+                    variables = {prefix + b"_KEY": held.key, prefix + b"_TOKEN": b"%d" % held.token}
+                    return await interrupts.run_program(args.program, args.command, variables)
+                terminated = interrupts.termination_event()
                 _print(output, held.key, value, held.token)
                 await terminated.wait()
         return Exit.OK

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import signal
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 
 if TYPE_CHECKING:
     import asyncio
-    from asyncio.subprocess import Process
-
-TERMINATE_S_MAX: Final = 5.0
-"""A program that has not exited by then is killed, because another process may hold the lock."""
 
 
 def check_program(program: Sequence[str]) -> None:
@@ -25,63 +20,68 @@ def check_program(program: Sequence[str]) -> None:
         raise UsageError(f"there is no program {program[0]!r}")
 
 
-async def run_program(program: Sequence[str], command: str, variables: Mapping[bytes, bytes]) -> Exit:
-    """Run a program with further variables in its environment, for `quorumlog COMMAND`. Terminate it if this
-    task is cancelled.
+class Interrupts:
+    """The signals of a command that must give up what it holds before it ends. Within the `with` block,
+    Ctrl-C, SIGTERM and SIGHUP cancel the task."""
 
-    SIGTERM is passed on. If it ended this process, the program would continue after others have the lock.
-    """
-    import asyncio
+    def __enter__(self) -> Interrupts:
+        import asyncio
 
-    with sigterm_event() as terminated:  # it may arrive while the program starts
-        try:
-            process = await asyncio.create_subprocess_exec(*program, env={**os.environb, **variables})
-        except (OSError, ValueError) as error:  # ValueError: no variable can hold a zero byte
-            raise UsageError(f"{program[0]} cannot be run: {error}") from None
-        try:
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process.terminate)
-            if terminated.is_set():
-                with suppress(ProcessLookupError):
-                    process.terminate()
-            status = await process.wait()
-        finally:
-            await _end(process)
-    if status:
-        complain(f"quorumlog {command}", f"{program[0]} ended with status {status}")
-        return Exit.AFTERWARDS
-    return Exit.OK
+        task = asyncio.current_task()
+        assert task is not None
+        self._loop = task.get_loop()
+        self._on_termination: Callable[[], object] = task.cancel
+        # A shell's background job ignores SIGINT, and nohup SIGHUP. The program inherits that.
+        heeded = (each for each in (signal.SIGINT, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN)
+        self._numbers = (signal.SIGTERM, *heeded)
+        for number in self._numbers:
+            self._loop.add_signal_handler(number, task.cancel if number == signal.SIGINT else self._terminate)
+        return self
 
+    def _terminate(self) -> None:
+        self._on_termination()
 
-async def _end(process: Process) -> None:
-    import asyncio
+    def __exit__(self, *_: object) -> None:
+        for number in self._numbers:
+            self._loop.remove_signal_handler(number)
 
-    if process.returncode is None:
-        with suppress(ProcessLookupError):
-            process.terminate()
+    def termination_event(self) -> asyncio.Event:
+        """Return an event that SIGTERM and SIGHUP set from now on, instead of cancelling the task."""
+        import asyncio
+
+        terminated = asyncio.Event()
+        self._on_termination = terminated.set
+        return terminated
+
+    async def run_program(
+        self, program: Sequence[str], command: str, variables: Mapping[bytes, bytes]
+    ) -> Exit:
+        """Run a program with further variables in its environment, for `quorumlog COMMAND`.
+
+        SIGTERM and SIGHUP terminate the program, which may take its time to stop its own children. Those that
+        it leaves are ended afterwards, as they are if a signal kills it. If the task is cancelled, all are
+        ended at once. Otherwise they would continue after others have the lock.
+        """
+        from quorumlog_cli.commands.descendants import Descendants
+
+        def terminate() -> None:
+            terminated.set()
+            descendants.find()
+            with suppress(ProcessLookupError):
+                process.terminate()
+
+        terminated, status = self.termination_event(), None
+        with Descendants(variables) as descendants:
             try:
-                async with asyncio.timeout(TERMINATE_S_MAX):
-                    await process.wait()
-            except TimeoutError:
-                process.kill()
-                await process.wait()
-
-
-def take_sigterm_for_ctrl_c() -> None:
-    """Let SIGTERM end this command in the same orderly way as Ctrl-C, until `sigterm_event` takes over."""
-    import asyncio
-
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, signal.raise_signal, signal.SIGINT)
-
-
-@contextmanager
-def sigterm_event() -> Iterator[asyncio.Event]:
-    """Return an event that SIGTERM sets, instead of ending this process: so it can first give up what it
-    holds. Ctrl-C cancels the task."""
-    import asyncio
-
-    loop, terminated = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_signal_handler(signal.SIGTERM, terminated.set)
-    try:
-        yield terminated
-    finally:
-        loop.remove_signal_handler(signal.SIGTERM)
+                process = await descendants.start(program)
+                self._on_termination = terminate
+                if terminated.is_set():  # while the program was starting
+                    terminate()
+                status = await process.wait()
+            finally:
+                if status is None or status < 0 or terminated.is_set():
+                    await descendants.end()
+        if status:
+            complain(f"quorumlog {command}", f"{program[0]} ended with status {status}")
+            return Exit.AFTERWARDS
+        return Exit.OK

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 from kvstore.text.words import split_pair
-from quorumlog_cli.commands.program import check_program, run_program, sigterm_event
+from quorumlog_cli.commands.program import Interrupts, check_program
 from quorumlog_cli.console.arguments import add_command, whole_seconds
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
@@ -87,10 +87,11 @@ def run_register(args: argparse.Namespace) -> Exit:
 
     async def action(client: Client, output: Output) -> Exit:
         registered = client.service_register(args.name, args.address, labels, ttl_s=args.ttl)
-        async with registered as registration:
-            if args.program:
-                return await run_program(args.program, args.command, {})
-            with sigterm_event() as terminated:
+        with Interrupts() as interrupts:
+            async with registered as registration:
+                if args.program:
+                    return await interrupts.run_program(args.program, args.command, {})
+                terminated = interrupts.termination_event()
                 _print(output, [registration.instance])
                 output.flush()
                 await terminated.wait()

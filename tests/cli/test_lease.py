@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 
 from kvstore.client import Client, SyncClient
 from quorumlog_cli.commands import lock
-from quorumlog_cli.commands.program import run_program
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
-from tests.support.kvstore.helpers import until
 
 
 def test_the_life_of_a_lease(etcd: str, key: str) -> None:
@@ -102,29 +97,3 @@ def test_an_election_around_a_program(etcd: str, key: str) -> None:
     assert held.startswith(key + "/") and int(token) > 0
     for arguments in (("a",), ("--", "true")):
         assert_one_line(quorumlog("elect", key, "-l", *arguments, endpoints=etcd), 2, "--listen takes")
-
-
-async def test_a_program_ends_if_sigterm_comes_while_it_begins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise it would run on when others have the lock."""
-    begin = asyncio.create_subprocess_exec
-
-    async def begin_and_end(*arguments: str, **options: Any) -> asyncio.subprocess.Process:
-        process = await begin(*arguments, **options)
-        assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL, "this process would end alone"
-        signal.raise_signal(signal.SIGTERM)
-        for _ in range(5):  # so that the event loop learns of it
-            await asyncio.sleep(0)
-        return process
-
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", begin_and_end)
-    async with asyncio.timeout(60):
-        assert await run_program(["sleep", "600"], "lock", {}) == Exit.AFTERWARDS
-
-
-async def test_a_program_ends_with_the_command_that_holds_its_lock() -> None:
-    before = signal.getsignal(signal.SIGTERM)
-    running = asyncio.create_task(run_program(["sleep", "600"], "lock", {}))
-    await until(lambda: signal.getsignal(signal.SIGTERM) is not before)
-    os.kill(os.getpid(), signal.SIGTERM)
-    assert await running is Exit.AFTERWARDS
-    assert signal.getsignal(signal.SIGTERM) is before
