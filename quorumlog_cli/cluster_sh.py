@@ -5,13 +5,13 @@ import sys
 from quorumlog_cli.commands.cluster.subcommands import main
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.grpcio_settings import configure_grpcio
-from quorumlog_cli.console.streams import occupy_standard_streams
+from quorumlog_cli.console.streams import occupy_standard_streams, run_with_checked_output
 
 if __name__ == "__main__":
     occupy_standard_streams()
     configure_grpcio()
     try:
-        sys.exit(main(sys.argv[1:], "./cluster.sh"))
+        sys.exit(run_with_checked_output("cluster.sh", lambda: main(sys.argv[1:], "./cluster.sh")))
     except KeyboardInterrupt:
         complain("cluster.sh", "interrupted")
         sys.exit(Exit.INTERRUPTED)

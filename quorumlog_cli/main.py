@@ -17,7 +17,7 @@ from quorumlog_cli.console.arguments import CommandParser, Parser, add_global_op
 from quorumlog_cli.console.exits import EXIT_STATUS_HELP, Exit, UsageError, complain, drop_output
 from quorumlog_cli.console.grpcio_settings import configure_grpcio
 from quorumlog_cli.console.login import LOGIN_OPTIONS
-from quorumlog_cli.console.streams import occupy_standard_streams
+from quorumlog_cli.console.streams import occupy_standard_streams, run_with_checked_output
 
 _DESCRIPTION = """\
 quorumlog is a Raft-replicated log with optional semi-sync acknowledgements. On that log it runs a key-value
@@ -130,9 +130,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     occupy_standard_streams()
     args_given = as_options(list(sys.argv[1:] if argv is None else argv))
     command = command_in(args_given)
-    if argv is None:  # otherwise the process belongs to the caller
-        configure_grpcio(imports_user_code=command in _IMPORTING_USER_CODE)
     name = f"quorumlog {command}" if command else "quorumlog"
+    if argv is not None:  # the process belongs to the caller
+        return _run(name, command, args_given)
+    configure_grpcio(imports_user_code=command in _IMPORTING_USER_CODE)
+    return run_with_checked_output(name, lambda: _run(name, command, args_given))
+
+
+def _run(name: str, command: str | None, args_given: Sequence[str]) -> int:
     try:
         args = build_parser(command).parse_args(args_given)
         name = f"quorumlog {args.command}"  # the whole of `ack set`

@@ -144,7 +144,11 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def _add_settings(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--off", action="store_true", help="turn semi-sync off: require only a majority")
+    parser.add_argument(
+        "--off",
+        action="store_true",
+        help="turn semi-sync off: require only a majority, and reset --on-timeout to fail",
+    )
     parser.add_argument(
         "--replicas", metavar="N", type=replicas, help="wait for N members besides the leader"
     )
@@ -263,7 +267,7 @@ def _settings_of(args: argparse.Namespace) -> AckSettings:
         counts_learners=args.count_learners,
         wait_point=args.wait_point,
         wait_timeout_ms=_milliseconds(args.wait_timeout),
-        on_timeout=args.on_timeout,
+        on_timeout=args.on_timeout or ("fail" if args.off else None),
         wait_no_replica=args.wait_no_replica,
         recover_hold_ms=_milliseconds(args.recover_hold),
     )

@@ -60,10 +60,10 @@ examples:
 """
 
 _DELETE_HELP = """\
-Delete KEY, or the keys from KEY up to but excluding RANGE_END. Print the number of deleted keys.
+Delete KEY, or with --range the keys from KEY up to but excluding RANGE_END. Print the number of deleted keys.
 
-Two arguments are the ends of a range, not two keys. For a range, a line on standard error says what was
-deleted, and how to undo it. A range spares the coordinator's records, unless you pass --repair.
+For a range, a line on standard error says what was deleted, and how to undo it. A range spares the
+coordinator's records, unless you pass --repair.
 """
 
 _DELETE_EXAMPLES = """\
@@ -71,7 +71,8 @@ examples:
   quorumlog del greeting
   quorumlog del users/ --prefix --dry-run      only say what would be deleted
   quorumlog del users/ --prefix
-  quorumlog del a m --prev-kv
+  quorumlog del a m --range --prev-kv
+  quorumlog del '' --prefix --all              every key
 """
 
 
@@ -179,6 +180,10 @@ def define_get(parser: argparse.ArgumentParser) -> None:
 
 def define_delete(parser: argparse.ArgumentParser) -> None:
     define_range(parser)
+    parser.add_argument("--range", action="store_true", help="select all keys from KEY up to RANGE_END")
+    parser.add_argument(
+        "--all", action="store_true", help="allow --prefix or --from-key to select every key of the store"
+    )
     parser.add_argument("--prev-kv", action="store_true", help="also print the deleted keys and values")
 
 
@@ -232,7 +237,19 @@ def get_operation(args: argparse.Namespace, *, is_hex: bool, serializable: bool 
 def delete_operation(args: argparse.Namespace, *, is_hex: bool) -> Delete:
     from kvstore.client import Delete
 
-    return Delete(*bounds(args, is_hex=is_hex), prev_kv=args.prev_kv)
+    if args.range_end is not None and not (args.range or args.prefix or args.from_key):
+        raise UsageError(
+            "two keys are given, so nothing was deleted. Use one `del` for each key, or add --range to "
+            "delete all keys from the first up to the second"
+        )
+    selected = bounds(args, is_hex=is_hex)
+    if args.range and args.range_end is None:
+        raise UsageError("--range needs RANGE_END")
+    if args.all and not (args.prefix or args.from_key):
+        raise UsageError("--all needs --prefix or --from-key")
+    if selected == prefix_range(b"") and not args.all:
+        raise UsageError("this selects every key, so nothing was deleted. If you mean that, add --all")
+    return Delete(*selected, prev_kv=args.prev_kv)
 
 
 def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:

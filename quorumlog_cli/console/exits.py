@@ -114,6 +114,15 @@ def _hint(error: ClientError) -> str:
     return ""
 
 
+def report_unwritten(command: str, error: OSError) -> Exit:
+    """Explain why the result of `command` could not be printed, and return the exit status."""
+    drop_output()
+    if isinstance(error, BrokenPipeError):
+        return Exit.READER_GONE
+    complain(command, f"carried out, but the output cannot be written: {error.strerror}")
+    return Exit.AFTERWARDS
+
+
 def drop_output() -> None:
     """Send standard output to /dev/null: nobody reads it any more, and the flush at exit would fail."""
     nowhere = os.open(os.devnull, os.O_WRONLY)

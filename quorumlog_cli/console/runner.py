@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeAlias
 
 from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
-from quorumlog_cli.console.exits import Exit, UsageError, complain, drop_output, report_failure
+from quorumlog_cli.console.exits import Exit, UsageError, complain, report_failure, report_unwritten
 from quorumlog_cli.console.login import credentials
 from quorumlog_cli.console.output import Output, OutputError
 
@@ -66,7 +66,7 @@ def run(
         return report_failure(command, error)
     except OutputError as error:
         return report_output_failure(command, error)
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, asyncio.CancelledError):  # a command may turn signals into cancellations
         fate = "; the write may have been applied" if is_write else ""
         complain(command, f"interrupted{fate}")
         return Exit.INTERRUPTED
@@ -85,9 +85,5 @@ def print_locally(args: argparse.Namespace, show: Callable[[Output], None], *, d
 
 def report_output_failure(command: str, error: OutputError) -> Exit:
     """Explain why the result of `command` could not be printed, and return the exit status."""
-    drop_output()
-    if isinstance(error.__cause__, BrokenPipeError):
-        return Exit.READER_GONE
-    reason = error.__cause__.strerror if isinstance(error.__cause__, OSError) else ""
-    complain(command, f"carried out, but the output cannot be written: {reason}")
-    return Exit.AFTERWARDS
+    assert isinstance(error.__cause__, OSError)
+    return report_unwritten(command, error.__cause__)

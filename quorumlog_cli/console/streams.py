@@ -1,8 +1,15 @@
-"""Standard streams that the parent process has closed."""
+"""The standard streams of a process that runs a command: closed ones, and output that cannot be written."""
 
 from __future__ import annotations
 
+import io
 import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from quorumlog_cli.console.exits import Exit, report_unwritten
 
 
 def occupy_standard_streams() -> None:
@@ -19,3 +26,48 @@ def occupy_standard_streams() -> None:
         except OSError:
             # This is the lowest free number: all below are open by now.
             os.open(os.devnull, os.O_RDWR)
+
+
+class _Descriptor(io.FileIO):
+    """A file descriptor that remembers a failed write, since some writers, such as argparse, ignore it."""
+
+    failure: OSError | None = None
+
+    def write(self, data: Any) -> int:
+        try:
+            return os.write(self.fileno(), data)
+        except OSError as error:
+            self.failure = error
+            raise
+
+
+def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
+    """Run a command that owns the process, and return its exit status: never 0 if output was lost.
+
+    Standard output gets a buffer even with PYTHONUNBUFFERED. Without one, Python drops the rest of a short
+    write, as on a disk that fills up, and reports nothing.
+    """
+    if (given := sys.stdout) is None:
+        return run()
+    descriptor = _Descriptor(given.fileno(), "w", closefd=False)
+    is_prompt = bool(given.line_buffering or getattr(given, "write_through", False))
+    sys.stdout = checked = io.TextIOWrapper(
+        io.BufferedWriter(descriptor), given.encoding, given.errors, line_buffering=is_prompt
+    )
+    try:
+        status = run()
+    except SystemExit as ending:
+        if ending.code:
+            raise
+        status = Exit.OK  # as after --help
+    except OSError as error:
+        if error is not descriptor.failure:
+            raise
+        status = Exit.OK
+    reported = descriptor.failure if status else None
+    with suppress(OSError):
+        checked.flush()
+    if descriptor.failure is None or descriptor.failure is reported:
+        return int(status)
+    unwritten = report_unwritten(command, descriptor.failure)
+    return int(status or unwritten)

@@ -74,6 +74,7 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
     assert found["policy"]["rules"] == ["zone=dr:1", "zone:2"] and found["state"] == "sync"
     assert found["counters"][endpoint]["yes_tx"] == 41 and not found["members"][0]["is_heard"]
     assert ok(quorumlog("ack", "set", "--off", endpoints=endpoint)) == "off: a majority is enough\n"
+    assert "fail after 700 ms" in ok(quorumlog("ack", "set", "--replicas", "1", endpoints=endpoint))
 
 
 def test_a_policy_is_explained_in_sentences() -> None:

@@ -75,7 +75,7 @@ def test_what_was_typed_and_what_was_meant(
 
 
 def test_a_key_may_begin_with_such_a_dash() -> None:
-    assert parse_operation("del -- user/ —prefix") == Delete(b"user/", "—prefix".encode())
+    assert parse_operation("del --range -- user/ —prefix") == Delete(b"user/", "—prefix".encode())
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,8 @@ def test_ranges(etcd: str, key: str, five: list[str]) -> None:
     assert ok(quorumlog("get", key, "--prefix", "--count-only", endpoints=etcd)) == "5\n"
     values = ok(quorumlog("get", key, "--prefix", "--print-value-only", endpoints=etcd))
     assert values == "5\n4\n3\n2\n1\n"
-    for arguments, count in (((five[1], five[3]), 2), ((key, "--prefix", "-o", "table"), 3)):
+    assert_one_line(quorumlog("del", five[0], five[4], endpoints=etcd), 2, "add --range")
+    for arguments, count in (((five[1], five[3], "--range"), 2), ((key, "--prefix", "-o", "table"), 3)):
         done = quorumlog("del", *arguments, endpoints=etcd)
         assert (done.status, done.text) == (0, f"{count}\n")
         assert done.stderr.startswith(f"quorumlog del: deleted {count} keys") and done.stderr.count("\n") == 1

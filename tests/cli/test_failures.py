@@ -7,6 +7,7 @@ import asyncio
 import errno
 import os
 import pty
+import resource
 import signal
 import subprocess
 import sys
@@ -133,6 +134,25 @@ def test_output_that_cannot_be_written(etcd: str, key: str) -> None:
         outcome = quorumlog("put", key, "v", endpoints=etcd, stdout=full)
     assert_one_line(outcome, 6, "carried out, but the output cannot be written: No space left")
     assert quorumlog("get", key, "--fail-if-missing", endpoints=etcd).status == 0
+
+
+@pytest.mark.parametrize(
+    ("command", "unbuffered"),
+    [("get KEY --print-value-only", "1"), ("tables sqlite", "1"), ("--version", ""), ("get --help", "1")],
+)
+def test_output_that_fits_only_in_part(
+    etcd: str, key: str, tmp_path: Path, command: str, unbuffered: str
+) -> None:
+    assert quorumlog("put", key, stdin=bytes(200_000), endpoints=etcd).status == 0
+    with (tmp_path / "output").open("wb") as file:
+        outcome = quorumlog(
+            *(key if word == "KEY" else word for word in command.split()),
+            endpoints=etcd,
+            stdout=file,
+            env={"PYTHONUNBUFFERED": unbuffered, "PYTHONDONTWRITEBYTECODE": "1"},
+            preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (10, 10)),
+        )
+    assert_one_line(outcome, 6, "the output cannot be written: File too large")
 
 
 def test_a_reader_that_goes_away(etcd: str, key: str) -> None:

@@ -45,10 +45,10 @@ def fail_the_ack_policy(server: LocalServer) -> None:
 @pytest.mark.parametrize(
     ("arguments", "count", "words"),
     [
-        (("a", "c"), 2, "2 keys in the range from 'a' up to but excluding 'c'"),
+        (("a", "c", "--range"), 2, "2 keys in the range from 'a' up to but excluding 'c'"),
         (("a", "--prefix"), 1, "1 key in the range with the prefix 'a'"),
         (("62", "--from-key", "--hex"), 2, "2 keys in the range from '62' on"),
-        (("", "--prefix"), 3, "3 keys in the range of all keys"),
+        (("", "--prefix", "--all"), 3, "3 keys in the range of all keys"),
     ],
 )
 def test_a_range_delete_says_what_it_did(store: str, arguments: tuple, count: int, words: str) -> None:
@@ -60,7 +60,7 @@ def test_a_range_delete_says_what_it_did(store: str, arguments: tuple, count: in
 
 
 def test_the_suggested_command_undoes_it_in_the_same_cluster(store: str) -> None:
-    done = quorumlog("del", "a", "c", "--endpoints", store, "--user", "a $(b):s3cret")
+    done = quorumlog("del", "a", "c", "--range", "--endpoints", store, "--user", "a $(b):s3cret")
     _, *command = shlex.split(done.stderr.partition("to undo: ")[2])
     assert command == ["undo", "5", f"--endpoints={store}", "--user=a $(b)"]
     assert ok(quorumlog(*command, "--password", "s3cret")) == "restored 2 keys (revision 6)\n"
@@ -78,7 +78,7 @@ def test_a_dry_run_counts_the_coordinators_records_only_if_they_would_be_deleted
     for endpoint, options, count in ((store, (), 0), (store, ("--repair",), 1), (etcd, (), 1)):
         with SyncClient(endpoint, timeout_s=60) as client:
             client.put(record, repair=True)
-            arguments = ("quorumlog/tx/dry", "quorumlog/u", "--dry-run", *options)
+            arguments = ("quorumlog/tx/dry", "quorumlog/u", "--range", "--dry-run", *options)
             later = client.range(record + "\0", "quorumlog/u").count  # of other tests
             assert quorumlog("del", *arguments, endpoints=endpoint).text == f"{count + later}\n"
             client.delete(record, repair=True)
@@ -190,7 +190,7 @@ def test_a_delete_that_is_still_being_counted_names_its_revision(
 
     monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 2)
     monkeypatch.setattr(server.store, "deleted", times_out)
-    done = quorumlog("del", "a", "d", endpoints=store)
+    done = quorumlog("del", "a", "d", "--range", endpoints=store)
     assert done.status == 6 and "quorumlog undo 5 " in done.stderr and "counted (revision 5)" in done.stderr
 
 
@@ -214,7 +214,7 @@ def test_a_put_with_a_ttl_is_applied_although_the_ack_policy_is_not_met(
 
 def test_a_range_delete_that_misses_the_ack_policy_names_its_range(server: LocalServer, store: str) -> None:
     fail_the_ack_policy(server)
-    done = quorumlog("del", "a", "c", endpoints=store)
+    done = quorumlog("del", "a", "c", "--range", endpoints=store)
     hint, error = done.stderr.splitlines()
     assert (done.status, done.text) == (7, "") and "ack policy unmet" in error
     assert "from 'a' up to but excluding 'c'" in hint and hint.endswith(
@@ -226,7 +226,7 @@ def test_a_range_delete_that_misses_the_ack_policy_names_its_range(server: Local
     ("arguments", "options"),
     [
         (("app/", "--prefix"), "--prefix=app/"),
-        (("app/a", "app/z"), "--prefix=app/"),
+        (("app/a", "app/z", "--range"), "--prefix=app/"),
         (("app/\x1b", "--prefix"), "--hex --prefix=6170702f1b"),
     ],
 )

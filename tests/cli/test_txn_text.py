@@ -141,7 +141,9 @@ def test_comparisons_refused(line: str, reason: str) -> None:
         ("get k --from-key --keys-only", Range(b"k", b"\0", keys_only=True)),
         ("get a b --sort-by modify", Range(b"a", b"b", sort_target="MOD", sort_order="ASCEND")),
         ("get a b --order DESCEND", Range(b"a", b"b", sort_order="DESCEND")),
-        ("del a b --prev-kv", Delete(b"a", b"b", prev_kv=True)),
+        ("del a b --range --prev-kv", Delete(b"a", b"b", prev_kv=True)),
+        ("del '' --prefix --all", Delete(b"\0", b"\0")),
+        ("del a --prefix --all", Delete(b"a", b"b")),
     ],
 )
 def test_operations(line: str, operation: Put | Range | Delete) -> None:
@@ -158,6 +160,13 @@ def test_operations(line: str, operation: Put | Range | Delete) -> None:
         ("put k 'v", "not closed"),
         ("get k --consistency s", "unrecognized"),
         ("del k -h", "unrecognized"),
+        ("del a b", "add --range"),
+        ("del b a", "add --range"),
+        ("del a --range", "needs RANGE_END"),
+        ("del a --all", "needs --prefix"),
+        ("del '' --prefix", "add --all"),
+        ("del '' --from-key", "add --all"),
+        (r'del "\x00" --from-key', "add --all"),
     ],
 )
 def test_operations_refused(line: str, reason: str) -> None:

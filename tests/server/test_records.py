@@ -73,7 +73,8 @@ async def test_a_member_starts_with_damaged_records_and_doctor_names_them(tmp_pa
             f"quorumlog del: note: spared the coordinator's records, the keys that begin with {keys.PREFIX}"
         )
         lines = {
-            line.partition("; to undo")[0] for line in (await command("del", "", "--prefix"))[1].splitlines()
+            line.partition("; to undo")[0]
+            for line in (await command("del", "", "--prefix", "--all"))[1].splitlines()
         }
         assert lines == {spared, "1", "quorumlog del: deleted 1 key in the range of all keys"}
         assert "spared" in (await command("txn", "--then", "del q --prefix"))[1]

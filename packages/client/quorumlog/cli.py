@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -25,5 +26,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(_WITHOUT_SERVER, file=sys.stderr)
         return 1
     name, *rest = arguments
+    if argv is None and isinstance(given := sys.stdout, io.TextIOWrapper) and given.write_through:
+        # With PYTHONUNBUFFERED, Python drops the rest of a short write, and reports nothing.
+        buffered = io.BufferedWriter(io.FileIO(given.fileno(), "w", closefd=False))
+        sys.stdout = io.TextIOWrapper(buffered, given.encoding, given.errors, line_buffering=True)
     status: int = import_module(f".{name}.command", __package__).main(rest, f"python -m quorumlog {name}")
     return status
