@@ -128,7 +128,9 @@ async def test_no_message_of_a_batch_sees_the_objects_of_an_earlier_one(account,
     with pytest.MonkeyPatch.context() as patches:
         patches.setattr(Handler, "cost", lambda _: 1)  # one poll claims all
         records = orders(9, 9, m3="refuse")
-        await consume(account, *records, function=pay, connect=sessions, share_transactions=True)
+        await consume(
+            account, *records, function=pay, connect=sessions, share_transactions=True, concurrency=8
+        )
     assert (places, sizes) == (list(range(9)), [9])
 
 

@@ -1,6 +1,6 @@
 """The barrier for many messages at once: the same rows as a `Barrier` writes, with a few statements for all.
 
-Nothing here is public. The outbox's consumer uses it.
+Nothing here is public. The outbox's consumer uses it, and keeps the state of its partitions in the table.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Collection, Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from .barrier import FIRST_CALL, REFUSED, UNFINISHED, Barrier
 from .databases import Database
@@ -16,6 +16,8 @@ from .databases.statements import insert_rows, markers
 from .outcomes import STORED
 from .tables.definitions import BARRIER
 from .transactions import new_gid
+
+_KEY: Final = "gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?"
 
 
 class Call(NamedTuple):
@@ -79,6 +81,26 @@ async def record_received(database: Database, message_ids: Iterable[str], consum
     new = [call for call in calls if call not in known]
     await insert_rows(database, BARRIER.name, [_row(call, STORED, call.op) for call in new])
     return {call.gid for call in new}
+
+
+async def read_state(database: Database, partition: str) -> str:
+    """Return the text that is stored for a partition; "" if there is none, or `forget` has deleted it."""
+    rows = await database.select(f"SELECT answer FROM dtm_barrier WHERE {_KEY}", *_state_key(partition))  # noqa: S608
+    return str(rows[0][0]) if rows else ""
+
+
+async def swap_state(database: Database, partition: str, old: str, new: str) -> bool:
+    """Replace the text of a partition if it is still `old`, and return whether it was. Raises RowExists."""
+    key = _state_key(partition)
+    if not old:
+        await insert_rows(database, BARRIER.name, [_row(key, key.op, key.op) | {"answer": new}])
+        return True
+    update = f"UPDATE dtm_barrier SET answer = ?, created_unix_s = ? WHERE {_KEY} AND answer = ?"  # noqa: S608
+    return await database.execute(update, new, int(time.time()), *key, old) > 0
+
+
+def _state_key(partition: str) -> Call:
+    return Call(partition, "00", "partition")
 
 
 async def find_old(database: Database, after: str, age_s: float, limit: int) -> tuple[list[Call], str]:

@@ -38,6 +38,9 @@ class Reader:
         self._batch = self.pending[:100]
         return self._batch
 
+    def identify(self, record: Record) -> Record:
+        return record
+
     async def acknowledge(self) -> None:
         del self.pending[: len(self._batch)]
 

@@ -177,7 +177,7 @@ async def test_it_takes_over_from_a_consumer_that_was_written_by_hand(account: A
 async def test_unreadable_messages_are_kept_and_block_only_their_keys(account: Account, caplog) -> None:
     bodies = [b"\xff\x00", b"{", b"[" * 100_000, b'"' + b"x" * (1 << 20) + b'"']
     bad = [record(number, key=b"k%d" % number, body=body) for number, body in enumerate(bodies)]
-    await consume(account, *bad, record(4, id=b"", key=b""), record(5, key=b"k0"), record(6), left=7)
+    await consume(account, *bad, record(4, id=b"", key=b"k4"), record(5, key=b"k0"), record(6), left=7)
     assert (account.paid(), account.reversals) == ([6], {})
     reasons = [each.reason.partition(": ")[2] for each in account.status().stuck]
     assert reasons[:4] == ["its payload is not JSON in UTF-8"] * 3 + [
@@ -238,7 +238,7 @@ async def test_a_stop_does_not_wait_for_a_broker_that_hangs(
         ("kafka://a", lambda cursor, order: None, {"check_back": "http://b"}, "needs no check_back"),
         ("kafka://a", lambda cursor, order: None, {"reverse": "kafka://b"}, "must be a URL like http"),
         ("kafka://a", lambda cursor, order: None, {"concurrency": 0}, "from 1 to 512"),
-        ("kafka://a", "http://a", {"share_transactions": True}, "apply to a function"),
+        ("kafka://a", "http://a", {"share_transactions": True}, "applies to a function"),
         ("kafka://a", "http://a", {"forget_after_s": 0, "kafka": "a"}, "at least 1"),
         ("kafka://a", "http://a", {"name": "a@b"}, "the name of a consumer"),
         ("kafka://a", "http://a", {}, "set QUORUMLOG_KAFKA"),

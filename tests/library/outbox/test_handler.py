@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
 import pytest
 from pydantic import AfterValidator, BaseModel
@@ -39,7 +39,7 @@ in_both_modes = pytest.mark.usefixtures("shares")
 
 @pytest.mark.parametrize("keys", [1, 7, 80])
 async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, keys):
-    await consume(account, *orders(80, keys, m40="refuse", m50="fail"), function=account.pay)
+    await consume(account, *orders(80, keys, m40="refuse", m50="fail"), function=account.pay, concurrency=8)
     by_key = partial(sorted, key=lambda number: number % keys)
     assert by_key(account.paid()) == by_key({*range(80)} - {40, 50})
     assert {number: each.cause for number, each in account.reversals.items()} == {40: "refused", 50: "failed"}
@@ -149,7 +149,7 @@ async def test_a_message_that_is_being_given_up_joins_no_batch(account, sizes):
     )
     with pytest.MonkeyPatch.context() as patches:
         patches.setattr(handlers.Handler, "cost", lambda _: 1)  # one poll claims all
-        await consume(account, function=account.pay, share_transactions=True)
+        await consume(account, function=account.pay, share_transactions=True, concurrency=8)
     assert (list(account.reversals), 4 in account.paid(), max(sizes)) == ([4], False, 4)
 
 
@@ -197,7 +197,7 @@ async def test_it_gets_a_typed_payload_and_may_ask_for_the_rest(account):
         (Order(Decimal(3)), ("c", "", {})),
         (Order(Decimal(5)), ("e", "e", {})),
     ]
-    assert account.reversals[4].reason.startswith("the payload is ")
+    assert account.reversals[4].cause == "failed"
 
 
 class Basket(BaseModel):
@@ -212,12 +212,48 @@ async def test_a_payload_that_does_not_fit_is_logged_with_its_fields_and_no_valu
         pytest.fail("it must not be called")
 
     body = b'{"yuan": "secret", "gifts": {"secret": null}, "card": "secret"}'
-    records = [record(number, key=b"", body=body) for number in range(3)]
-    async with consuming(account, Reader(*records), function=pay, reverses=reverses):
+    records = [record(number, key=b"k%d" % number, body=body) for number in range(3)]
+    async with consuming(account, Reader(*records), function=pay, reverses=reverses, failures_max=10_000):
         await until(lambda: len(account.status().stuck) == 3)
-    [warning] = [each for each in caplog.records if "is refused" in each.getMessage()]
-    assert warning.levelno == logging.WARNING and "secret" not in caplog.text
-    assert warning.getMessage().endswith("yuan (int_parsing), gifts.* (int_type), card (value_error)")
+    [logged] = caplog.records
+    assert logged.levelno == logging.ERROR and "secret" not in caplog.text
+    assert logged.getMessage().endswith("yuan (int_parsing), gifts.* (int_type), card (value_error)")
+    assert account.states() == ["waiting"] * 3
+
+
+@in_both_modes
+async def test_a_payload_that_only_the_next_deploy_knows_is_not_reversed(account):
+    def old_pay(cursor, order: tuple[int, Literal["refuse"]]):
+        pytest.fail("it must not be called")
+
+    async with consuming(account, Reader(*orders(6, 3)), function=old_pay, failures_max=10_000):
+        await until(lambda: sum(each.failures > 1 for each in account.status().stuck) == 3)
+    await consume(account, function=account.pay)
+    assert (sorted(account.paid()), account.reversals) == (list(range(6)), {})
+
+
+@pytest.mark.parametrize(
+    ("statements", "counts"),
+    [
+        (["INSERT INTO once VALUES (1)"] * 2, True),
+        (["SELECT zeroblob(2000000000)"], True),
+        (["SELECT missing FROM once"], False),
+        (["PRAGMA max_page_count = 1", "INSERT INTO once VALUES (zeroblob(1000000))"], False),
+    ],
+    ids=["a duplicate key", "a value that is too large", "a missing column", "a full disk"],
+)
+async def test_an_error_of_the_database_counts_only_if_it_is_about_the_data(
+    account, statements, counts, caplog
+):
+    def pay(cursor, order):
+        account.pay(cursor, order)
+        for each in statements if len(account.payloads) < 3 else ():
+            cursor.execute(each)
+
+    account.execute("CREATE TABLE once (number UNIQUE)")
+    await consume(account, record(1), function=pay, failures_max=1)
+    assert (account.paid(), list(account.reversals)) == (([], [1]) if counts else ([1], []))
+    assert caplog.records[0].levelno == logging.ERROR
 
 
 async def test_headers_that_no_column_holds_make_a_message_unreadable(account):

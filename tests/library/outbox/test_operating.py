@@ -104,7 +104,10 @@ async def test_it_reports_that_no_thread_is_free(account):
         await until(lambda: not consumer.problem())
 
 
-async def test_a_message_that_keeps_ending_the_process_is_left_as_the_only_one_stuck(account, monkeypatch):
+@pytest.mark.parametrize("concurrency", [1, 8])
+async def test_a_message_that_keeps_ending_the_process_is_left_as_the_only_one_stuck(
+    account, concurrency, monkeypatch
+):
     """It is the oldest, and all leases have expired whenever the process starts again."""
 
     async def run_until_it_crashes(reader):
@@ -120,9 +123,14 @@ async def test_a_message_that_keeps_ending_the_process_is_left_as_the_only_one_s
             account.pay(cursor, order)
 
         has_crashed = threading.Event()
+
+        def has_ended():
+            return has_crashed.is_set() or account.status().waiting == 1 < len(account.states())
+
         account.execute("UPDATE quorumlog_outbox SET due_unix_ms = due_unix_ms - 1000000 WHERE is_open = 1")
-        async with consuming(account, reader, function=pay, connect=connect, failures_max=1):
-            await until(has_crashed.is_set)
+        options = {"connect": connect, "failures_max": 1, "concurrency": concurrency}
+        async with consuming(account, reader, function=pay, **options):
+            await until(has_ended)
 
     monkeypatch.setattr(handlers.Handler, "cost", lambda _: 1)  # one poll claims all
     reader = Reader(*orders(8, 8))

@@ -1,33 +1,45 @@
-"""Tells errors that the database or another transaction has caused from those that the work has."""
+"""Tells the errors that a message's data or the work has caused from those of the database."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from traceback import walk_tb
 from typing import Final
 
 from .base import Database
 from .conflicts import is_conflict
 from .errors import NotReplicated
 
-_CODES: Final = frozenset(
+_DATA_ERRORS: Final = frozenset({"DataError", "IntegrityError"})
+"""The DB-API's exceptions for a value or a constraint."""
+_DATA_SQLSTATE: Final = re.compile("(22|23|44|45|P0)[0-9A-Z]{3}")
+"""Data exceptions, violations of constraints and of a view's check option, and what procedures raise."""
+_MYSQL_DATA_CODES: Final = frozenset(
     {
-        "55P03",  # PostgreSQL: a lock timeout
-        *("08000", "08001", "08003", "08004", "08006", "08007"),  # connection exceptions
-        *("57P01", "57P02", "57P03"),  # the session was terminated, or the server is restarting
-        *("25P03", "25P04", "57P05"),  # the server has ended a session that was idle or slow
-        "25006",  # the server has become a standby
-        *(1205, 3572),  # MySQL and MariaDB: a lock timeout, also that of NOWAIT
-        *(1053, 1317, 1927, 4031),  # a shutdown, a killed query or connection, an idle connection
-        *(2002, 2003, 2006, 2013, 2055),  # the client cannot connect, or has lost its connection
-        *(1290, 1836),  # the server has become read-only
+        *(1292, 1365, 1416, 1690, 3140),  # an invalid date, geometry or JSON; a division by zero; an overflow
+        *(1369, 3819, 4025),  # a view's check option, and a check constraint in MySQL and in MariaDB
+        1644,  # SIGNAL
     }
 )
-_SQLITE_LOCKED: Final = ("SQLITE_BUSY", "SQLITE_LOCKED")
+"""The others of that kind, for which PyMySQL and mysqlclient raise OperationalError, without a SQLSTATE."""
+_DRIVERS: Final = ("asyncpg", "sqlalchemy.pool")
+"""The modules that raise errors of their own, or the operating system's, if they get no connection."""
 
 
 def is_outage(database: Database, error: BaseException) -> bool:
-    """Return whether a lost connection, a failover or another transaction's lock has led to an exception."""
-    return database.is_closed() or any(_is_outage(database, each) for each in causes(error))
+    """Return whether the database has led to an exception, through an error that is not about the data.
+
+    Such are a lost connection, a lock or statement timeout, a full disk, and also a missing column.
+    """
+    return is_disconnected(database, error) or any(_is_outage(database, each) for each in causes(error))
+
+
+def is_disconnected(database: Database, error: BaseException) -> bool:
+    """Return whether the connection is known to be lost. SQLAlchemy says so in its exception."""
+    return database.is_closed() or any(
+        getattr(each, "connection_invalidated", False) for each in causes(error)
+    )
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -40,13 +52,20 @@ def causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _is_outage(database: Database, error: BaseException) -> bool:
-    if isinstance(error, NotReplicated) or getattr(error, "connection_invalidated", False):  # SQLAlchemy's
-        return True
-    if type(error).__name__ == "InternalClientError":  # asyncpg was told of its end between two statements
+    if isinstance(error, NotReplicated) or is_conflict(database, error):
         return True
     if (found := database.driver_error(error)) is None:
-        return False
-    if database.is_sqlite:
-        return getattr(found, "sqlite_errorname", "").startswith(_SQLITE_LOCKED)
-    is_cut = str(found) == "network error"  # that is all that pg8000 tells
-    return is_cut or is_conflict(database, error) or not _CODES.isdisjoint(database.error_codes(error))
+        return _is_failure_to_connect(error)
+    return _DATA_ERRORS.isdisjoint(kind.__name__ for kind in type(found).__mro__) and not any(
+        _DATA_SQLSTATE.fullmatch(code) if isinstance(code, str) else code in _MYSQL_DATA_CODES
+        for code in database.error_codes(error)
+    )
+
+
+def _is_failure_to_connect(error: BaseException) -> bool:
+    """Return whether this is an error of a driver or a pool that is outside the DB-API's classes."""
+    if type(error).__name__ == "InternalClientError":  # asyncpg was told of its end between two statements
+        return True
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
+    is_timeout = type(error).__name__ == "TimeoutError"  # SQLAlchemy has one of its own
+    return (is_timeout or isinstance(error, OSError)) and any(each.startswith(_DRIVERS) for each in modules)

@@ -81,17 +81,6 @@ def check_source(source: Source) -> None:
         raise WrongUse(f"the database must be one that opens without arguments. Pass {SUPPORTED}")
 
 
-def pool_size(source: Source) -> int | None:
-    """Return how many connections a pool of psycopg, asyncpg or SQLAlchemy lends at once; None if unknown."""
-    source = getattr(source, "__self__", source)  # of `pool.connection`
-    factory = source.session_factory if _is_scoped_session(source) else source
-    engine = factory.kw.get("bind") if hasattr(factory, "kw") else factory
-    if (overflow := getattr(pool := getattr(engine, "pool", None), "_max_overflow", -1)) >= 0:
-        return int(pool.size() + overflow)  # type: ignore[union-attr]
-    size = source.get_max_size() if hasattr(source, "get_max_size") else getattr(source, "max_size", None)
-    return size if isinstance(size, int) else None
-
-
 def load_source(name: str) -> Source:
     """Import a source named as MODULE:NAME, the way WSGI servers import an application.
 

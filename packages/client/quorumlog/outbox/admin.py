@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact
 from ..databases import AsyncSource, Database, Source
-from .metadata import Metadata
+from .metadata import Metadata, begins_with, partition_prefix
 from .names import UNREADABLE_URL
 from .table import KEEP_S, insert, now_ms, run_transaction, shown_url
 
@@ -19,6 +19,8 @@ _KEPT_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "re
 class Stuck(NamedTuple):
     """A pending message whose last attempt did not succeed. It blocks the later messages of its key.
 
+    If a consumer with the default `concurrency` has received it without a key, it blocks its partition.
+
     Attributes:
         id: The message id, for `retry` and `drop`.
         key: Its ordering key, or "".
@@ -26,7 +28,7 @@ class Stuck(NamedTuple):
         state: "waiting" (for delivery), "asking" (checking back) or "reversing" (compensating).
         failures: The number of failed attempts in this state.
         reason: The last error.
-        behind: How many later messages of the same key are blocked.
+        behind: How many later messages it blocks.
     """
 
     id: str
@@ -74,13 +76,14 @@ def status(connection: Source) -> Status | Awaitable[Status]:
         if database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]:
             texts = "CAST(message_key AS BLOB), CAST(url AS BLOB), CAST(check_back AS BLOB)"
         stuck = await database.select(
-            f"SELECT id, {texts}, state, failures, reason,"  # noqa: S608 - names
+            f"SELECT number, id, {texts}, state, failures, reason,"  # noqa: S608 - names
             " (SELECT COUNT(*) FROM quorumlog_outbox later WHERE later.message_key = stuck.message_key"
             " AND later.is_open = 1 AND later.number > stuck.number)"
             " FROM quorumlog_outbox stuck WHERE is_open = 1 AND reason <> '' ORDER BY number LIMIT ?",
             STUCK_MAX,
         )
-        return Status(waiting, max(0, now_ms() - oldest) / 1000 if waiting else 0.0, list(map(_stuck, stuck)))
+        age_s = max(0, now_ms() - oldest) / 1000 if waiting else 0.0
+        return Status(waiting, age_s, await _with_partitions(database, stuck))
 
     return run_transaction(connection, look)
 
@@ -164,7 +167,22 @@ async def _reopen(database: Database, message_id: str) -> None:
             await insert(database, [row | {"may_have_arrived": 1}])
 
 
-def _stuck(row: tuple[Any, ...]) -> Stuck:
+async def _with_partitions(database: Database, rows: list[tuple[Any, ...]]) -> list[Stuck]:
+    """Convert the rows of `status`. The oldest without a key in each partition has all later ones behind it."""
+    found, blocked = [], set()
+    for number, *row in rows:
+        stuck, metadata = _stuck(row), Metadata.parse(_readable(row[3]))
+        if metadata.keyless and metadata.partition not in blocked:
+            blocked.add(metadata.partition)
+            prefix = partition_prefix(metadata.partition)
+            query = "SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 1 AND number + 0 > ? AND "
+            [(behind,)] = await database.select(query + begins_with(prefix), number, prefix)
+            stuck = stuck._replace(behind=behind)
+        found.append(stuck)
+    return found
+
+
+def _stuck(row: list[Any]) -> Stuck:
     message_id, key, url, check_back, state, failures, reason, behind = map(_readable, row)
     key = "" if key == message_id else key
     return Stuck(message_id, key, shown_url(url, check_back), state, failures, redact(reason), behind)

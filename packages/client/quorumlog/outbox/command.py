@@ -21,7 +21,6 @@ from ..databases import Source, load_source
 from ..databases.sources import import_object
 from .admin import drop, retry, status
 from .consumer import Consumer
-from .consumer.handlers import CONCURRENCY
 from .queries import MessageInfo, find, payloads_of
 from .relay import Relay
 from .table import FAILURES_MAX
@@ -129,7 +128,7 @@ def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
     )
     text = "deliver records without a value (default: to a URL, but not to a function)"
     add("--tombstones", action=argparse.BooleanOptionalAction, help=text)
-    text = f"calls of a function that may run at once, for different keys (default: {CONCURRENCY})"
+    text = "messages that may run at once. With more than 1, only each key stays in order (default: 1)"
     add("--concurrency", type=int, metavar="N", help=text)
     text = "let messages share a database transaction, which is faster (default: each has its own)"
     add("--share-transactions", action="store_true", help=text)

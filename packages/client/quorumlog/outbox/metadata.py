@@ -11,11 +11,17 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 _MARK: Final = "#trace:"
+PARTITION_PREFIX: Final = f"{_MARK}partition="
+"""How the column begins if it has a partition. Queries rely on the order of the first two fields."""
+PARTITION_CHARACTERS_MAX: Final = 48
+"""How much of the column has the whole partition."""
 
 
 class Metadata(NamedTuple):
     """A field that has its default is not stored. design/outbox.md says who writes and reads each."""
 
+    partition: str = ""
+    keyless: bool = False
     consumer: str = ""
     traceparent: str = ""
     tracestate: str = ""
@@ -40,6 +46,21 @@ class Metadata(NamedTuple):
         own = {name: 1 if value is True else value for name, value in self._asdict().items() if value}
         fields = _fields_in(check_back) | own
         return check_back.partition(_MARK)[0] + _MARK + urlencode(fields) if fields else check_back
+
+
+def partition_in(check_back: str) -> str:
+    """Return the partition in the beginning of a value of the column; "" if it has none."""
+    return check_back.partition(PARTITION_PREFIX)[2].partition("&")[0]
+
+
+def partition_prefix(partition: str) -> str:
+    """Return how the column begins for the messages of this partition."""
+    return f"{PARTITION_PREFIX}{partition}&"
+
+
+def begins_with(prefix: str) -> str:
+    """Return an SQL condition on the column, which takes the prefix as its value."""
+    return f"(SUBSTR(check_back, 1, {len(prefix)}) = ?)"
 
 
 def _fields_in(check_back: str) -> dict[str, Any]:

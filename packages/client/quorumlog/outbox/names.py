@@ -39,6 +39,11 @@ def consumer_url(name: str, source: str) -> str:
     return f"{CONSUMER_SCHEME}{name}/{quote(source.replace('://', '/', 1))}"
 
 
+def partition_name(url: str, number: int | None) -> str:
+    """Return a short name for a partition of the source in a consumer's URL. None is an unknown one."""
+    return f"{sha256(url.encode()).hexdigest()[:16]}.{'' if number is None else number}"
+
+
 def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
     """Percent-encode an id or a key, so that any database can store it. Hash it if that is too long."""
     encoded = quote(value, _UNESCAPED)

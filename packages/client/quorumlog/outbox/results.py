@@ -30,6 +30,8 @@ class AttemptResult(NamedTuple):
     """Where the service's own code has raised that, as FILE:LINE."""
     is_too_large: bool = False
     """Whether a broker has refused the message for its size, and so works."""
+    is_outage: bool = False
+    """Whether any other message would have fared the same, so that none should overtake this one."""
 
 
 SUCCESS: Final = AttemptResult(Verdict.SUCCEEDED)
@@ -40,4 +42,5 @@ def failed(reason: str, *, was_sent: bool = True) -> AttemptResult:
 
 
 def deferred(reason: str) -> AttemptResult:
-    return AttemptResult(Verdict.DEFERRED, reason)
+    """Return the result for a message that a consumer's function cannot take now, or has not finished."""
+    return AttemptResult(Verdict.DEFERRED, reason, is_outage=True)

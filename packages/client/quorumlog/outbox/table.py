@@ -38,6 +38,9 @@ REVERSIBLE_BRANCH: Final = ("00", "msg")
 
 REASON_CHARACTERS_MAX: Final = 300
 
+IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
+"""All columns of the index, or MySQL would sort."""
+
 
 class Message(NamedTuple):
     """A message that a relay has claimed. The fields are columns of the table, except for `successors`."""
@@ -61,7 +64,7 @@ class Message(NamedTuple):
     reason: str = ""
     """Why its last attempt did not succeed; "" before the first."""
     successors: tuple[Message, ...] = ()
-    """The next messages of its key, if its transport can deliver them in one go. Its lease covers them."""
+    """The next messages of its key or its partition, if they go in one delivery. Its lease covers them."""
 
     @property
     def is_new(self) -> bool:
@@ -230,6 +233,14 @@ def after_in_key(database: Database, key: str, number: int) -> tuple[str, str, l
         return "", condition, [key, number, key]
     hint = "IGNORE INDEX (PRIMARY)" if database.is_mysql else ""
     return hint, "message_key = ? AND number > ? ORDER BY number", [key, number]
+
+
+def oldest_of_key(database: Database) -> str:
+    """Return the SQL expression for the number of the oldest pending row with the key of the row `given`."""
+    # With `=`, PostgreSQL may walk the primary key instead, and with `>=` MySQL scans. `>=` finds the oldest
+    # row of the next key if this one has none.
+    same_key = f"message_key {'>=' if database.is_postgres else '='} given.message_key"
+    return f"(SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND {same_key} {IN_KEY_ORDER} LIMIT 1)"  # noqa: S608
 
 
 def payload_bytes(database: Database) -> str:

@@ -75,7 +75,7 @@ async def until_paid_in_order(account: Account, count: int) -> None:
 @pytest.mark.parametrize("database", [None, Postgres, Mariadb], indirect=True)
 async def test_there_and_back(producer: Producer, account: Account, broker: Broker) -> None:
     orders = [[1, "pay", "x" * 1_040_000], [2, "refuse"], [3, "fail"], [4, "pay", "张三"]]
-    producer.store([broker.url], payload="{not json")
+    producer.store([broker.url], key=lambda _: "other", payload="{not json")
     ids = producer.add(broker.url, orders, key="张三")
     async with producer.relay(**broker.settings), account.consumer(broker.url, **broker.settings):
         await until(lambda: account.paid() == [1, 4] and account.status().waiting == 1)
@@ -186,7 +186,7 @@ async def test_properties_that_rabbitmqs_client_cannot_decode(
         for number, each in enumerate(properties):
             message = aio_pika.Message(b'[%d, "pay"]' % number, message_id=f"m{number}", **each)
             await exchange.publish(message, "" if each else "BAD!")
-    async with account.consumer(broker.url, **broker.settings):
+    async with account.consumer(broker.url, concurrency=2, **broker.settings):  # the first has no key
         await until(lambda: sorted(account.paid()) == [2, 3, 4])
     stuck = account.status().stuck
     assert [(each.key, "message_id" in each.reason) for each in stuck] == [

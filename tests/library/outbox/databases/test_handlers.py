@@ -6,10 +6,13 @@ import asyncio
 import inspect
 import threading
 from contextlib import closing
+from functools import partial
 from itertools import count
 
+import asyncpg
 import pytest
 from psycopg_pool import ConnectionPool
+from sqlalchemy import QueuePool, create_engine
 
 from quorumlog import Refused, outbox
 from quorumlog.databases import base
@@ -20,6 +23,7 @@ from tests.library.databases.shop import SOURCES, close, sql
 from tests.library.outbox.account import Account
 from tests.library.outbox.scripted_broker import Reader, consume, consuming, orders, shares, sizes
 from tests.support.outbox_producer import until
+from tests.support.ports import free_port
 from tests.support.servers import Postgres
 
 __all__ = ["shares", "sizes"]
@@ -73,7 +77,7 @@ def paying():
 
 @pytest.mark.parametrize("account", SOURCES, indirect=True)
 async def test_each_driver(account, shares, sizes, caplog):
-    records = orders(60, 2, m20="refuse", m31="fail", m45="INSERT INTO missing VALUES (1)")
+    records = orders(60, 2, m20="refuse", m31="fail", m45="INSERT INTO paid VALUES (0, 1e30)")
     await consume(account, *records, function=paying(), connect=account.source, failures_max=2)
     expected = [number for number in range(60) if number not in (20, 31, 45)]
     assert sorted(account.paid(), key=lambda n: n % 2) == sorted(expected, key=lambda n: n % 2)
@@ -81,6 +85,44 @@ async def test_each_driver(account, shares, sizes, caplog):
     assert causes == {20: "refused", 31: "failed", 45: "failed"}
     assert bool(sizes) == (shares and account.is_postgres)
     assert caplog.text.count("do not share transactions") == (shares and not account.is_postgres)
+
+
+@pytest.mark.parametrize("account", SOURCES, indirect=True)
+async def test_a_message_whose_connection_is_lost_once_is_not_overtaken(account):
+    def pay_or_die(handle, order):
+        return pay(handle, [order[0], deaths.pop() if order[0] == 3 and deaths else "pay"])
+
+    kill = "SELECT pg_terminate_backend(pg_backend_pid())" if account.is_postgres else "KILL CONNECTION_ID()"
+    pay, deaths = paying(), [kill]
+    await consume(account, *orders(9, 9), function=pay_or_die, connect=account.source)
+    assert (account.paid(), deaths) == (list(range(9)), [])
+
+
+@pytest.mark.parametrize("account", ["psycopg", "asyncpg", "pymysql", "mysql pymysql"], indirect=True)
+async def test_three_processes_run_each_partition_one_at_a_time_and_in_order(account, shares):
+    records = [each._replace(partition=n % 3) for n, each in enumerate(orders(300, 30))]
+    options = {"function": paying(), "connect": account.source}
+    await asyncio.gather(*(consume(account, *records, **options) for _ in range(3)))
+    by_partition = partial(sorted, key=lambda number: number % 3)
+    assert by_partition(account.paid()) == by_partition(range(300))
+
+
+async def test_a_call_that_hangs_holds_its_partition_and_another_process_runs_the_others(account):
+    def hang(cursor, order):
+        account.pay(cursor, order)
+        if order[0] == 4:
+            release.wait(120)
+
+    release, options = threading.Event(), {"function": hang, "timeout_s": 0.5}
+    reader = Reader(*(each._replace(partition=n % 2) for n, each in enumerate(orders(20, 20))))
+    async with consuming(account, reader, **options), consuming(account, Reader(), **options):
+        try:
+            await until(lambda: len(account.paid()) >= 12 and "lock timeout" in str(account.status().stuck))
+            assert sorted(account.paid()) == sorted([0, 2, *range(1, 20, 2)])
+        finally:
+            release.set()
+        await until(account.is_done)
+    assert [number for number in account.paid() if number % 2 == 0] == list(range(0, 20, 2))
 
 
 @pytest.mark.parametrize("account", SOURCES, indirect=True)
@@ -145,15 +187,53 @@ async def test_a_function_that_commits_repeats_and_loses_nothing(account, shares
     assert (sorted(account.paid()), account.reversals) == (list(range(40)), {})
 
 
-@pytest.mark.parametrize("account", ["psycopg", "asyncpg"], indirect=True)
-async def test_an_error_that_the_driver_itself_raises_for_a_message_counts(account):
-    def pay(handle, order):
-        if hasattr(handle, "fetch"):
-            return handle.execute("SELECT $1::integer", 1, 2)
-        return handle.execute(f"SELECT 1 WHERE 1 IN ({', '.join(['%s'] * 70_000)})", [1] * 70_000)
+@pytest.mark.parametrize("account", SOURCES, indirect=True)
+@pytest.mark.parametrize("error", ["a check", "a procedure", "a missing column", "a full disk"])
+async def test_an_error_of_the_database_counts_only_if_it_is_about_the_data(account, error):
+    def pay_or_fail(handle, order):
+        return pay(handle, [order[0], errors.pop() if errors else "pay"])
 
+    def raising(state, number):
+        if account.is_postgres:
+            return f"DO 'BEGIN RAISE SQLSTATE ''{state}''; END'"
+        return f"SIGNAL SQLSTATE '{state if number == 1644 else 'HY000'}' SET MYSQL_ERRNO = {number}"
+
+    statements = {
+        "a check": "INSERT INTO paid VALUES (0, -1)",
+        "a procedure": raising("P0001" if account.is_postgres else "45000", 1644),
+        "a missing column": "UPDATE paid SET missing = 1",
+        "a full disk": raising("53100", 1114),
+    }
+    account.execute("ALTER TABLE paid ADD CHECK (number >= 0)")
+    pay, errors = paying(), [statements[error]] * 3
+    await consume(account, *orders(1), function=pay_or_fail, connect=account.source, failures_max=1)
+    assert account.states() == ["reversed" if error in ("a check", "a procedure") else "sent"]
+
+
+@pytest.mark.parametrize("account", ["asyncpg"], indirect=True)
+async def test_a_second_connection_that_is_refused_does_not_count(account):
+    async def pay(connection, order):
+        if ports:
+            await asyncpg.connect(host="127.0.0.1", port=ports.pop())
+
+    ports = [free_port()] * 3
     await consume(account, *orders(1), function=pay, connect=account.source, failures_max=1)
-    assert account.reversals[0].cause == "failed"
+    assert account.states() == ["sent"]
+
+
+async def test_a_pool_without_a_free_connection_does_not_count(account):
+    def pay(cursor, order):
+        if next(calls) < 3:
+            engine.connect()
+
+    engine, calls = (
+        create_engine("sqlite://", poolclass=QueuePool, pool_size=1, max_overflow=0, pool_timeout=0),
+        count(),
+    )
+    with engine.connect():
+        await consume(account, *orders(1), function=pay, failures_max=1)
+    engine.dispose()
+    assert account.states() == ["sent"]
 
 
 async def test_a_function_can_borrow_a_second_connection_from_a_small_pool(account, servers):
@@ -176,7 +256,9 @@ async def test_calls_that_hang_keep_one_thread_each_and_harm_no_other_key(accoun
             release.wait(120)
 
     records = orders(100, 100, m20="hang", m23="hang", m41="hang", m42="hang")
-    async with consuming(account, Reader(*records), function=hang, timeout_s=3, failures_max=2):
+    async with consuming(
+        account, Reader(*records), function=hang, timeout_s=3, failures_max=2, concurrency=8
+    ):
         try:
             await until(lambda: len(account.paid()) == 96)
             await until(lambda: str(account.status().stuck).count("has still not returned") == 4)
@@ -249,8 +331,8 @@ async def test_a_backlog_behind_a_function_that_slows_down_is_not_stuck(account,
 
 async def test_it_says_so_if_no_thread_is_free(account, caplog, monkeypatch):
     monkeypatch.setattr(handlers, "WAIT_S_MAX", 0.1)
-    release, options = threading.Event(), {"timeout_s": 0.5, "concurrency": 1, "failures_max": 2}
-    async with consuming(account, Reader(*orders(2, 2)), function=lambda *_: release.wait(120), **options):
+    release, options = threading.Event(), {"timeout_s": 0.5, "concurrency": 2, "failures_max": 2}
+    async with consuming(account, Reader(*orders(3, 3)), function=lambda *_: release.wait(120), **options):
         try:
             await until(
                 lambda: "no thread is free" in str(account.status().stuck) and "no thread is" in caplog.text
@@ -259,7 +341,7 @@ async def test_it_says_so_if_no_thread_is_free(account, caplog, monkeypatch):
         finally:
             release.set()
         await until(account.is_done)
-    assert account.states() == ["sent"] * 2
+    assert account.states() == ["sent"] * 3
 
 
 @pytest.mark.parametrize("concurrency", [1, 3, 20])
@@ -284,7 +366,9 @@ async def test_two_processes_whose_transactions_need_the_same_rows(account, shar
         account.execute(f"INSERT INTO wallets VALUES {', '.join(f'({n}, 0)' for n in range(11))}")  # noqa: S608
         records = [each._replace(key=b"k%d" % (n % 20)) for n, each in enumerate(orders(300))]
         halves = [[each for each in records if int(each.key[1:]) % 2 == half] for half in (0, 1)]
-        await asyncio.gather(*(consume(account, *half, function=transfer, failures_max=1) for half in halves))
+        await asyncio.gather(
+            *(consume(account, *half, function=transfer, failures_max=1, concurrency=8) for half in halves)
+        )
         assert (account.select("SELECT SUM(yuan) FROM wallets"), account.reversals) == ([(300,)], {})
     finally:
         account.execute("DROP TABLE wallets")
@@ -299,10 +383,9 @@ async def test_a_dropped_message_is_reopened_and_old_ids_are_forgotten(account, 
     await consume(account, *orders(60, 20), **options)
     account.execute("UPDATE quorumlog_outbox SET state = 'dropped' WHERE id = 'm7@account'")
     account.execute("UPDATE dtm_barrier SET created_unix_s = 0")
+    query = "SELECT gid FROM dtm_barrier WHERE op <> 'partition' ORDER BY gid"
     async with consuming(account, Reader(), forget_after_s=1, **options):
-        await until(
-            lambda: account.select("SELECT gid FROM dtm_barrier ORDER BY gid") == [("m7",), ("m7@account",)]
-        )
+        await until(lambda: account.select(query) == [("m7",), ("m7@account",)])
         assert await asyncio.to_thread(outbox.retry, account.connect, "m7@account", dropped=True)
-        await until(lambda: not account.select("SELECT gid FROM dtm_barrier"))
+        await until(lambda: not account.select(query))
     assert (len(account.paid()), set(account.states())) == (60, {"sent"})

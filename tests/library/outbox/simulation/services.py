@@ -47,7 +47,7 @@ class Order:
 class Services:
     def __init__(self, faults, databases, *, shares):
         self.faults, self.random, self.shares = faults, faults.random, shares
-        self.concurrency = self.random.choice([1, 2, 8])
+        self.concurrency = self.random.choice([1, 1, 2, 8])
         self.orders, self.ids, self.violations = [], {}, []
         self.reversals, self.calls = defaultdict(list), Counter()
         self.largest_transaction = 0
@@ -115,9 +115,15 @@ class Services:
         self.require((message.id, message.key) == (self.ids.get(order.number), key), f"{name} has {message}")
         session.info["messages"] = session.info.get("messages", 0) + 1
         self.largest_transaction = max(self.largest_transaction, session.info["messages"])
-        with self._counted((process, order.url)) as calls, self._counted((process, key)) as calls_of_key:
+        with (
+            self._counted(order.url) as calls_of_topic,
+            self._counted((process, order.url)) as calls,
+            self._counted((process, key)) as calls_of_key,
+        ):
             self.require(calls <= self.concurrency, f"{calls} calls run at once")
             self.require(calls_of_key == 1 or "hang" in self.faults.kinds, f"two calls of {key} run at once")
+            may_overlap = self.concurrency > 1 or self.faults.kinds & {"hang", "crash"}
+            self.require(calls_of_topic == 1 or may_overlap, f"two calls of {order.url} run at once")
             query = text("SELECT state FROM quorumlog_outbox WHERE id = :id")
             state = session.scalar(query, {"id": f"{message.id}@account"})
             may_have_lost_lease = (
@@ -233,6 +239,10 @@ class Services:
             {each.id.partition("@")[0]: each for each in outbox.find(client.engine, limit=1000)}
             for client in (self.shop, self.account)
         )
+        if self.concurrency == 1 and self.faults.is_calm:
+            for url in {order.url for order in self.orders} - {HTTP}:
+                called = [self.ids[number] for number in self.calls if self.orders[number].url == url]
+                assert called == sorted(called, key=lambda each: received[each].number), f"the order of {url}"
         for order in self.orders:
             self._check_order(order, sent[self.ids[order.number]], received.get(self.ids[order.number]))
 

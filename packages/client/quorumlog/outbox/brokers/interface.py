@@ -40,6 +40,8 @@ class Record(NamedTuple):
     headers: Mapping[str, object]
     problem: str = ""
     """Why the reader could not decode all of it, so that it must not be delivered."""
+    partition: int = 0
+    """A queue is a single partition."""
 
 
 class Reader(Protocol):
@@ -52,6 +54,9 @@ class Reader(Protocol):
 
     async def read(self) -> list[Record]:
         """Wait for the next records, and return a batch of them."""
+
+    def identify(self, record: Record) -> Record:
+        """Return a record with the id that the consumer's settings select, or with a problem."""
 
     async def acknowledge(self) -> None:
         """Tell the broker that the last batch is stored."""

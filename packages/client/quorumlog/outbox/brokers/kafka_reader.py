@@ -103,6 +103,9 @@ class KafkaReader:
         self.problem = ""
         return records
 
+    def identify(self, record: Record) -> Record:
+        return record  # it always has an id, if only its position
+
     async def acknowledge(self) -> None:
         from confluent_kafka import KafkaError, KafkaException
 
@@ -188,4 +191,4 @@ class KafkaReader:
                     *(message_id.decode(), self._id_header),
                 )
         texts = {name: (value or b"").decode(errors="surrogateescape") for name, value in headers.items()}
-        return Record(message_id, found.key() or b"", found.value() or b"", texts, problem)
+        return Record(message_id, found.key() or b"", found.value() or b"", texts, problem, found.partition())

@@ -92,6 +92,19 @@ class RabbitMqReader:
         self._last_tag = batch[-1].delivery.delivery_tag
         return list(map(self._record, batch))
 
+    def identify(self, record: Record) -> Record:
+        if not self._id_header:
+            return record
+        headers = dict(record.headers)
+        found = record.key if self._id_header == RABBITMQ_KEY_HEADER else headers.pop(self._id_header, None)
+        if message_id := _as_bytes(found):
+            return record._replace(id=message_id, headers=headers)
+        problem = (
+            f"it has no readable header {self._id_header!r}, so its duplicates cannot be recognized."
+            " Let its producer set one, or correct id_header"
+        )
+        return record._replace(id=b"", problem=problem)
+
     async def acknowledge(self) -> None:
         await self._channel.basic_ack(self._last_tag, multiple=True)
 
@@ -139,18 +152,8 @@ class RabbitMqReader:
     def _record(self, message: Any) -> Record:
         properties = message.header.properties
         headers = dict(properties.headers or {})
-        key = _as_bytes(headers.get(RABBITMQ_KEY_HEADER))
-        message_id = _as_bytes(
-            headers.pop(self._id_header, None) if self._id_header else properties.message_id
-        )
-        headers.pop(RABBITMQ_KEY_HEADER, None)
-        problem = ""
-        if self._id_header and not message_id:
-            problem = (
-                f"it has no readable header {self._id_header!r}, so its duplicates cannot be recognized."
-                " Let its producer set one, or correct id_header"
-            )
-        return Record(message_id, key, message.body, headers, problem)
+        key = _as_bytes(headers.pop(RABBITMQ_KEY_HEADER, None))
+        return Record(_as_bytes(properties.message_id), key, message.body, headers)
 
 
 class _SubscriptionCheck:
@@ -194,4 +197,4 @@ class _SubscriptionCheck:
 def _as_bytes(value: object) -> bytes:
     if isinstance(value, bytes | bytearray):
         return bytes(value)
-    return b"" if value is None else str(value).encode()
+    return b"" if value is None else str(value).encode(errors="surrogateescape")

@@ -1,10 +1,11 @@
-"""Calls a consumer's function for the messages of one key, each in a transaction of its own.
+"""Calls a consumer's function for the messages of one key or partition, each in a transaction of its own.
 
 A message passes the same barrier as if a participant had received it over HTTP. So it takes effect once,
 whichever process attempts it, and in whichever form.
 
-Only what the function does counts against a message, and can get it reversed. An attempt that meets a lost
-connection or a lock timeout, or that ends before the function is called, is retried without being counted.
+Only what the function does counts against a message, and can get it reversed. An attempt that meets an
+error of the database that is not about the data, or that ends before the function is called, is retried
+without being counted.
 """
 
 from __future__ import annotations
@@ -22,19 +23,18 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
 from ...databases import Database, WrongUse
-from ...databases.outages import is_outage
-from ...errors import Refused
+from ...databases.outages import is_disconnected, is_outage
+from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
 from ...values import signature_of
 from ..results import SUCCESS, AttemptResult, Verdict, deferred
 from ..table import ASKING, REASON_CHARACTERS_MAX, Message
-from ..throttled_log import ThrottledLog
 from .inbox import received
-from .mismatches import describe_mismatch
+from .mismatches import PayloadMismatch, describe_mismatch
 
 SERIES_S_MAX: Final = 0.25
-"""After this time a series begins no further message, and leaves its thread to another key."""
+"""After this time a series begins no further message, and leaves its thread to another job."""
 _TEXT_CHARACTERS_MAX: Final = 200
 """Of an exception's text, so that a stored reason has room for the place."""
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
@@ -44,7 +44,7 @@ Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awai
 
 
 class Outcome(NamedTuple):
-    """What has become of consecutive messages of one key."""
+    """What has become of consecutive messages of a job."""
 
     results: Sequence[AttemptResult] = ()
     """Those of the first messages. Only the last one can be anything but a success."""
@@ -61,24 +61,21 @@ class Function:
         self._takes_message = _required_arguments(function) == 3
         self._payload_type = _payload_type(function)
         self._package = _package_of(getattr(getattr(function, "func", function), "__module__", None))
-        self._log = ThrottledLog()
 
     def call(self, message: Message, handle: Any) -> Awaitable[None] | None:
         """Call it with the handle of an open transaction, and discard its result."""
         resume_trace(message.trace)
         try:
             payload = _parse(message.payload.encode(), self._payload_type)
-        except Refused as refusal:
-            fields = describe_mismatch(refusal, self._payload_type)
-            self._log.warn(fields, "message %s is refused: %s", message.id, fields)
-            if message.is_reversible:
-                raise  # the producer gets the whole text
-            raise Refused(fields) from None  # each retry is logged
+        except InvalidPayload as mismatch:  # no refusal, since the service's next deploy may know the payload
+            raise PayloadMismatch(describe_mismatch(mismatch, self._payload_type)) from None
         answer = self._function(handle, payload, *([received(message)] if self._takes_message else []))
         return _discard(answer) if inspect.isawaitable(answer) else None
 
     def failure(self, error: BaseException, verdict: Verdict) -> AttemptResult:
         """Return the result for an exception. Its reason names the innermost frame of the service's code."""
+        if isinstance(error, PayloadMismatch):
+            return AttemptResult(verdict, str(error), error=error, place=str(error))
         frames = list(traceback.walk_tb(error.__traceback__))
         frame, line = next((each for each in reversed(frames) if self._is_own(each[0])), frames[-1])
         path = frame.f_code.co_filename
@@ -96,7 +93,7 @@ class Function:
 
 
 class Series:
-    """Consecutive messages of one key. `run` may be in another thread than `outcomes`."""
+    """Consecutive messages of a job. `run` may be in another thread than `outcomes`."""
 
     def __init__(self, function: Function, messages: Sequence[Message], timeout_s: float) -> None:
         self.current = messages[0]
@@ -118,7 +115,7 @@ class Series:
             try:
                 result = await use(self._attempt)
             except Exception as error:  # it got no connection
-                result = self._function.failure(error, Verdict.DEFERRED)
+                result = self._function.failure(error, Verdict.DEFERRED)._replace(is_outage=True)
             self.results.append(result)
             if result != SUCCESS or time.monotonic() > until:
                 return
@@ -144,10 +141,18 @@ class Series:
         except Refused as refusal:
             return refusal_of(refusal)
         except Exception as error:
-            # A mistake in the program's use of its database is no reason to give a message up either.
-            is_excused = not self._is_called or isinstance(error, WrongUse) or is_outage(database, error)
-            return self._function.failure(error, Verdict.DEFERRED if is_excused else Verdict.FAILED)
+            return self._failure(database, error)
         return SUCCESS
+
+    def _failure(self, database: Database, error: Exception) -> AttemptResult:
+        is_of_database = is_outage(database, error)
+        # A mistake in the program's use of its database is no reason to give a message up either.
+        if self._is_called and not is_of_database and not isinstance(error, WrongUse):
+            return self._function.failure(error, Verdict.FAILED)
+        # If a message loses its connection again, it may be the cause.
+        is_cut_off = self.current.is_new and is_disconnected(database, error)
+        result = self._function.failure(error, Verdict.DEFERRED)
+        return result._replace(is_outage=is_cut_off or (is_of_database and not self._is_called))
 
     def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
         self._is_called = True

@@ -45,7 +45,7 @@ class Batch:
     """One transaction. `run` may be in another thread than `outcomes`."""
 
     def __init__(self, function: Function, parts: Sequence[Sequence[Message]], timeout_s: float) -> None:
-        """Each part has consecutive messages of one key."""
+        """Each part has consecutive messages of one job."""
         self.current = parts[0][0]
         """The message that was begun last."""
         self.began_at = time.monotonic()

@@ -1,8 +1,8 @@
 """Schedules the calls of a consumer's function: which key runs when, in which thread, and for how long.
 
-The relay hands over the first messages of each key, as a job. Jobs wait in one queue, and up to `concurrency`
-run at once, each as a `Series` of transactions. If the service lets messages share transactions, the waiting
-jobs are divided among the free threads instead, as a `Batch` for each.
+The relay hands over the next messages of a key or a partition, as a job. Jobs wait in one queue, and up to
+`concurrency` run at once, each as a `Series` of transactions. If the service lets messages share
+transactions, the waiting jobs are divided among the free threads instead, as a `Batch` for each.
 With an asynchronous database, tasks take the place of threads.
 
 A thread cannot be interrupted. So a call that exceeds the timeout keeps its thread until it returns, and its
@@ -25,16 +25,13 @@ from typing import Any, Final
 
 from ... import io
 from ...databases import Database, Source, use
-from ...databases.sources import pool_size
 from ..connections import use_like_a_request
-from ..relay.fairness import DELIVERIES_MAX, URL_SHARES
+from ..relay.fairness import URL_SHARES
 from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
 from ..table import Message
 from .attempts import Function, Series
 from .batches import BATCH_S_MAX, MESSAGES_MAX, Batch
 
-CONCURRENCY: Final = DELIVERIES_MAX[-1]
-"""The default. A participant gets as many calls at once."""
 CLAIMED_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
 WAIT_S_MAX: Final = 10.0
@@ -45,7 +42,7 @@ logger = logging.getLogger("quorumlog.outbox")
 
 @dataclass(eq=False)
 class _Job:
-    """The messages of one key that the relay has handed over."""
+    """The messages of one key or partition that the relay has handed over."""
 
     messages: list[Message]
     """Those that have no result yet."""
@@ -64,13 +61,11 @@ class Handler:
         connect: Source,
         function: Callable[..., Any],
         timeout_s: float,
-        concurrency: int | None,
+        concurrency: int,
         shares: bool,
     ) -> None:
-        """Raises TypeError if the function has the wrong parameters, and ValueError for the concurrency."""
-        self._concurrency = _default_concurrency(connect) if concurrency is None else concurrency
-        if self._concurrency not in range(1, URL_SHARES + 1):
-            raise ValueError(f"concurrency must be a whole number from 1 to {URL_SHARES}")
+        """Raises TypeError if the function has the wrong parameters."""
+        self._concurrency = concurrency
         self._connect = connect
         self._function = Function(function)
         self._timeout_s = timeout_s
@@ -246,9 +241,3 @@ class Handler:
                 job.is_over.set()
             elif not job.is_over.is_set():  # or the relay has stopped
                 self._waiting.append(job)
-
-
-def _default_concurrency(connect: Source) -> int:
-    """Leave one connection of a small pool for the polls, and for a function that borrows a second one."""
-    size = pool_size(connect)
-    return CONCURRENCY if size is None else max(min(size - 1, CONCURRENCY), 1)

@@ -8,33 +8,49 @@ consumer with a URL calls the stored ones, which alone tell the sources of one n
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates.
 
 A record that cannot be delivered is stored too, in base64, and is never due. Like any stuck message, it is
-listed with its reason, and blocks only its key.
+listed with its reason. If the consumer's settings may be the cause, its row also keeps the rest of the
+record, and is read again whenever the consumer subscribes.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias
+from urllib.parse import quote_plus
 
 from ..._protocol.trace_context import read_trace
 from ...barrier_batches import check_barrier, record_received
 from ...databases import Database
+from ...databases.statements import listed
 from ...transactions import new_gid
 from ..brokers.interface import Record
 from ..destinations import PAYLOAD_BYTES_MAX
-from ..names import CONSUMER_SCHEME, UNREADABLE_URL, as_name, consumer_url, with_consumer, without_consumer
+from ..metadata import Metadata
+from ..names import (
+    CONSUMER_SCHEME,
+    UNREADABLE_URL,
+    as_name,
+    consumer_url,
+    partition_name,
+    with_consumer,
+    without_consumer,
+)
 from ..relay.leases import check_table
-from ..table import Message, insert, trace_metadata
+from ..table import Message, insert, now_ms, trace_metadata
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
 """Such rows share a statement. Larger ones could exceed MySQL's `max_allowed_packet` together."""
 _METADATA_BYTES_MAX: Final = 60_000
 """MySQL's column holds 65,535, and a reversal adds its reason."""
 _NEVER_UNIX_MS: Final = 1 << 52
+_NO_ID: Final = (
+    "it has no readable message_id, so its duplicates cannot be recognized. Let its producer set one, or name"
+    " the header that has it with id_header"
+)
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
 Columns: TypeAlias = dict[str, str | int]
@@ -75,31 +91,92 @@ class Inbox(NamedTuple):
     reverse: str
     check_back: str
     failures_max: int
+    orders_partitions: bool
+    identify: Callable[[Record], Record]
+    """That of the broker's reader."""
 
     def entry(self, record: Record) -> Entry:
         """Return the rows for a record. There are several only for one that is too large for a statement."""
-        message_id = record.id or new_gid().encode()
+        return self._entry(record, self.identify(record))
+
+    def _entry(self, original: Record, record: Record) -> Entry:
+        message_id, url = record.id or new_gid().encode(), consumer_url(self.name, self.source)
         metadata = trace_metadata(read_trace(record.headers))._replace(consumer=self.name)
+        if self.orders_partitions:
+            metadata = metadata._replace(
+                partition=partition_name(url, record.partition), keyless=not record.key
+            )
         row: Columns = {
             "id": with_consumer(message_id, self.name),
             "message_key": with_consumer(record.key or message_id, self.name),
-            "url": consumer_url(self.name, self.source),
+            "url": url,
             "reverse_url": "",
             "failures_max": self.failures_max,
             "may_have_arrived": int(not self.url),  # asking a function's barrier costs nothing
         }
+        payload = ""
         try:
+            payload = _payload(original)
+            if problem := record.problem or ("" if record.id else _NO_ID):
+                raise ValueError(problem)
             details = metadata._replace(
                 reversible=bool(self.reverse), tombstone=not record.body, url=self.url
             )
             check_back = details._replace(received="" if self.url else _as_received(record, row)).added_to("")
             if len(check_back) > _METADATA_BYTES_MAX:
                 raise ValueError(f"its headers need over {_METADATA_BYTES_MAX} bytes")
-            return Entry(as_name(message_id), [row | {"check_back": check_back, "payload": _payload(record)}])
-        except ValueError as problem:
-            text = f"the message cannot be delivered: {problem}"
-            row["check_back"] = metadata._replace(problem=text).added_to("")
+            return Entry(as_name(message_id), [row | {"check_back": check_back, "payload": payload}])
+        except ValueError as error:
+            text = f"the message cannot be delivered: {error}"
+            kept = _as_kept(original, record.id) if payload else ""
+            row["check_back"] = metadata._replace(problem=text, url=url, received=kept).added_to("")
             return Entry(as_name(message_id), _unreadable(row, record.body, text), text)
+
+    async def find_unreadable(self, database: Database) -> list[int]:
+        """Return the numbers of the pending rows that are unreadable, for whichever consumer."""
+        query = "SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND url = ?"
+        return sorted(number for (number,) in await database.select(query, UNREADABLE_URL))
+
+    async def read_again(self, numbers: Sequence[int], database: Database) -> list[str]:
+        """Make those of these rows deliverable that the present settings can read, and return their ids.
+
+        Each keeps its number, and so its place in the order. One that turns out to be a duplicate is deleted.
+        """
+        await database.limit_lock_waits()
+        is_unreadable = f"is_open + 0 = 1 AND url = '{UNREADABLE_URL}'"
+        query = f"SELECT number, id, check_back FROM quorumlog_outbox WHERE number IN ({listed(numbers)})"  # noqa: S608
+        ids = []
+        for number, old_id, check_back in sorted(await database.select(f"{query} AND {is_unreadable}")):
+            entry = await self._kept_entry(database, number, Metadata.parse(check_back))
+            if entry is None or entry.problem:
+                continue
+            row = entry.rows[0] | {"reason": "", "lease": "", "failures": 0, "due_unix_ms": now_ms()}
+            columns = ", ".join(f"{name} = ?" for name in row)
+            update = f"UPDATE quorumlog_outbox SET {columns} WHERE number = ? AND {is_unreadable}"  # noqa: S608
+            if not await database.execute(update, *row.values(), number):
+                continue  # an operator has dropped it, or another process has read it
+            if row["id"] == old_id or await record_received(database, [entry.message_id], self.name):
+                ids.append(str(row["id"]))
+            else:
+                await database.execute("DELETE FROM quorumlog_outbox WHERE number = ?", number)
+        return ids
+
+    async def _kept_entry(self, database: Database, number: int, metadata: Metadata) -> Entry | None:
+        """Return the entry for the record in an unreadable row; None if it is not ours, or was not kept."""
+        if metadata.url != consumer_url(self.name, self.source) or not metadata.received:
+            return None
+        kept = json.loads(metadata.received)
+        if "headers" not in kept and not self.url:
+            return None
+        found = await database.select("SELECT payload FROM quorumlog_outbox WHERE number = ?", number)
+        if not found:
+            return None
+        message_id, key = (kept[name].encode(errors="surrogateescape") for name in ("id", "key"))
+        trace = {"traceparent": metadata.traceparent, "tracestate": metadata.tracestate}
+        record = Record(
+            message_id, key, b64decode(found[0][0]), kept.get("headers", trace), "", kept["partition"]
+        )
+        return self.entry(record) if "headers" in kept else self._entry(record, record)
 
     def with_settings(self, message: Message) -> Message:
         """Return a message of this consumer with its present settings. Those that it lacks stay as stored."""
@@ -144,6 +221,15 @@ def _as_received(record: Record, row: Columns) -> str:
     return json.dumps({"headers": headers, **fields}) if headers or fields else ""
 
 
+def _as_kept(original: Record, message_id: bytes) -> str:
+    """Return an unreadable record without its body, as JSON. If its headers are too large, it has its id."""
+    fields = {"key": _text(original.key), "partition": original.partition}
+    headers = {name: _text(each) for name, each in original.headers.items()}
+    forms = {"id": _text(original.id), "headers": headers}, {"id": _text(message_id)}
+    texts = (json.dumps(fields | form) for form in forms)
+    return next((text for text in texts if len(quote_plus(text)) <= _METADATA_BYTES_MAX), "")
+
+
 def received(message: Message) -> ReceivedMessage:
     """Return what the broker has delivered beside the payload."""
     key = "" if message.message_key == message.id else without_consumer(message.message_key)
@@ -159,11 +245,6 @@ def _payload(record: Record) -> str:
     """Return the body as JSON in ASCII, which every database can store. Raises ValueError."""
     if record.problem:
         raise ValueError(record.problem)
-    if not record.id:
-        raise ValueError(
-            "it has no readable message_id, so its duplicates cannot be recognized. Let its producer"
-            " set one, or name the header that has it with id_header"
-        )
     if len(record.body) > PAYLOAD_BYTES_MAX:
         raise ValueError(f"its payload has {len(record.body)} bytes, over {PAYLOAD_BYTES_MAX}")
     try:

@@ -4,28 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from itertools import count
+from math import ceil
 from typing import Any, Final
 
 from ..._protocol.backoff import backoff_s
 from ...databases import Database, Source, transact
+from ...databases.base import Result
 from ...http import split_url
 from ...io import DaemonThread
-from ..brokers.interface import Record
+from ..brokers.interface import BATCH_RECORDS_MAX, Record
 from ..connections import use_database
 from ..names import UNREADABLE_URL, check_consumer, consumer_of
 from ..relay import Relay
 from ..relay.delivery import Delivery
+from ..relay.fairness import SLOT, URL_SHARES
 from ..relay.poller import Poller
 from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
-from ..results import AttemptResult
+from ..results import AttemptResult, Verdict
 from ..table import FAILURES_MAX, REVERSING, Message, check_options, check_reversal, printable
 from ..throttled_log import first_line
 from .forgetting import Forgetter
-from .handlers import Handler
+from .handlers import CLAIMED_S, Handler
 from .inbox import Inbox
 
 RETRY_S_MAX: Final = 10.0
@@ -48,9 +51,12 @@ class Consumer(Relay):
         Consumer(connect, "kafka://orders", function=pay, name="account").serve()
 
     It stores the messages in the service's outbox table before it acknowledges them, and skips duplicates.
-    It is also a `Relay` for that table, so it retries failures, keeps the order of each key, and calls
-    `reverse`. Use it like one: with `serve`, `with`, `async with` or `run`. Any number of processes may run
-    the same consumer, with the same name and source, and only they deliver its messages.
+    It is also a `Relay` for that table, so it retries failures, and calls `reverse`. Use it like one: with
+    `serve`, `with`, `async with` or `run`. Any number of processes may run the same consumer, with the same
+    name and source, and only they deliver its messages.
+
+    The messages of a partition or a queue run one at a time, in their order. One that fails holds up only the
+    later ones of its key, or of its partition if it has no key.
 
     Args:
         connect: The service's database, as for `Relay`, at best a pool. It needs the tables of
@@ -74,8 +80,9 @@ class Consumer(Relay):
             `message-id` in Kafka, and to the property `message_id` in RabbitMQ.
         tombstones: Whether a record without a value is delivered, with the payload None, or skipped. By
             default a participant gets it, and a function does not.
-        concurrency: How many calls of the function may run at once, for different keys. Each needs a
-            connection. Defaults to 8, or to one less than a smaller pool has. With SQLite it is always 1.
+        concurrency: How many messages a process may run at once. Defaults to 1. With more, only those of one
+            key stay in order, so lock a row that several keys change. Each call of a function needs a
+            connection. A participant gets at most 8 calls at once, and a function on SQLite one.
         share_transactions: Whether up to 60 messages may share a transaction, which is faster. They then also
             share its locks, its settings and its `now()`. By default each has its own.
         forget_after_s: Seconds after which the ids of this consumer's finished messages are deleted from the
@@ -111,28 +118,40 @@ class Consumer(Relay):
         """Configure a consumer. It starts when its block is entered, or with `serve` or `run`."""
         super().__init__(connect, **relay_settings)
         self._handler: Handler | None = None
+        concurrency = 1 if concurrency is None else concurrency
+        if concurrency not in range(1, URL_SHARES + 1):
+            raise ValueError(f"concurrency must be a whole number from 1 to {URL_SHARES}")
+        receiver = Receiver(check_consumer(name), source, orders_partitions=concurrency == 1)
         if function is None and not isinstance(url, str):
             function, url = url, None
         if function is not None and url is None:
             if check_back:
                 raise ValueError("a function needs no check_back: leave it out")
             check_reversal(failures_max, reverse)
-            self._handler, url = (
-                Handler(connect, function, self._timeout_s, concurrency, share_transactions),
-                "",
-            )
-            self._receiver = Receiver(check_consumer(name), source, self._handler.cost)
+            handler = Handler(connect, function, self._timeout_s, concurrency, share_transactions)
+            self._receiver = receiver._replace(cost=handler.cost, is_free=lambda: not handler.problem())
+            self._handler, url = handler, ""
         elif function is None and isinstance(url, str):
             split_url(url)
             check_options(url, reverse, check_back, failures_max)
-            if concurrency is not None or share_transactions:
-                raise ValueError("concurrency and share_transactions apply to a function, and not to a URL")
-            self._receiver = Receiver(check_consumer(name), source)
+            if share_transactions:
+                raise ValueError("share_transactions applies to a function, and not to a URL")
+            cost = max(ceil(URL_SHARES / concurrency), SLOT)
+            self._receiver = receiver._replace(cost=lambda: cost)
         else:
             raise TypeError("a consumer needs either a function, or the url of a participant")
-        self._inbox = Inbox(name, source, url, reverse, check_back, failures_max)
         self._takes_tombstones = bool(url) if tombstones is None else tombstones
         self._reader = self._brokers.reader(source, name, id_header, self._timeout_s)
+        self._inbox = Inbox(
+            name,
+            source,
+            url,
+            reverse,
+            check_back,
+            failures_max,
+            receiver.orders_partitions,
+            self._reader.identify,
+        )
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
         """One id for each key of which messages were stored since the last poll. A scan finds any others."""
         self._store_error = ""
@@ -194,9 +213,22 @@ class Consumer(Relay):
     async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
         if message.reason == INTERRUPTED:
             self._log.warn(INTERRUPTED, "message %s is attempted again: %s", message.id, INTERRUPTED)
-        if self._handler and self._is_received(message) and message.state != REVERSING:
+        if not self._is_received(message):
+            return await delivery.deliver(message)
+        until, results = time.monotonic() + CLAIMED_S, await self._attempt(delivery, message)
+        while results[-1].verdict is Verdict.SUCCEEDED and time.monotonic() < until:
+            if not (rest := message.successors[len(results) - 1 :]):
+                break
+            results += await self._attempt(delivery, rest[0]._replace(successors=rest[1:]))
+        return results
+
+    async def _attempt(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
+        """Attempt a received message, and as many of its successors as can go with it."""
+        if message.state == REVERSING:
+            return await delivery.deliver(message)
+        if self._handler:
             return await self._handler.deliver(message)
-        return await delivery.deliver(message)
+        return [each._replace(is_outage=not each.was_sent) for each in await delivery.deliver(message)]
 
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
@@ -219,6 +251,7 @@ class Consumer(Relay):
             await self._until_stored(self._inbox.check_tables, thread)
             try:
                 async with self._reader.subscribe():
+                    await self._read_again(thread)
                     while True:
                         await self._store(await self._reader.read(), thread)
                         await self._reader.acknowledge()
@@ -227,6 +260,16 @@ class Consumer(Relay):
                 self._reader.problem = first_line(error)
                 await self._back_off("cannot read from its broker", error, failures)
                 failures += 1
+
+    async def _read_again(self, thread: DaemonThread) -> None:
+        """Release the messages that were unreadable only with other settings."""
+        numbers = await self._until_stored(self._inbox.find_unreadable, thread)
+        for start in range(0, len(numbers), BATCH_RECORDS_MAX):
+            some = numbers[start : start + BATCH_RECORDS_MAX]
+            if ids := await self._until_stored(partial(self._inbox.read_again, some), thread):
+                logger.info("the consumer %s can now read %d stored messages", self._inbox.name, len(ids))
+                self._new_ids += ids
+                self._has_stored.set()
 
     async def _store(self, records: Sequence[Record], thread: DaemonThread) -> None:
         entries = [self._inbox.entry(record) for record in records if record.body or self._takes_tombstones]
@@ -238,19 +281,25 @@ class Consumer(Relay):
         self._has_stored.set()
         for entry in entries:
             if entry.problem:
-                text = "message %s blocks its key until `quorumlog outbox drop` removes it: %s"
+                text = (
+                    "message %s is stuck. Correct the consumer's settings, or use `quorumlog outbox drop`: %s"
+                )
                 self._log.warn(entry.problem[:60], text, str(entry.rows[0]["id"]), entry.problem)
 
-    async def _until_stored(self, body: Callable[[Database], Awaitable[None]], thread: DaemonThread) -> None:
+    async def _until_stored(
+        self, body: Callable[[Database], Awaitable[Result]], thread: DaemonThread
+    ) -> Result:
         """Retry a transaction until it commits. Requeuing would count against RabbitMQ's delivery limit."""
-        for failures in count():
+        failures = 0
+        while True:
             try:
-                await use_database(self._connect, partial(transact, body=body), thread)
+                result = await use_database(self._connect, partial(transact, body=body), thread)
                 self._store_error = ""
-                return
+                return result
             except Exception as error:
                 self._store_error = first_line(error)
                 await self._back_off("cannot store messages in its database", error, failures)
+                failures += 1
 
     async def _back_off(self, what: str, error: Exception, failures: int) -> None:
         warning = f"{what}, and will retry: {first_line(error)}"

@@ -14,6 +14,10 @@ from ...values.adapters import adapter_for
 _FIELDS_MAX: Final = 3
 
 
+class PayloadMismatch(ValueError):
+    """A payload does not fit the annotation of a consumer's function."""
+
+
 def describe_mismatch(refusal: Exception, annotation: Any) -> str:
     """Return the path of each field that does not fit, with pydantic's code for its error."""
     text = "the payload does not fit the annotation of the function"

@@ -54,9 +54,14 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
         lease,
     )
     claimed = sorted(Message(*row) for row in rows)
-    if reversible := [each.number for each in claimed if each.is_reversible and not each.may_have_arrived]:
-        await _update(database, reversible, {"may_have_arrived": 1})  # in case this relay crashes
+    await note_may_arrive(database, claimed)
     return claimed
+
+
+async def note_may_arrive(database: Database, messages: Iterable[Message]) -> None:
+    """Record that messages are about to be attempted, so that after a crash none is reversed unasked."""
+    if reversible := [each.number for each in messages if not each.may_have_arrived and each.is_reversible]:
+        await _update(database, reversible, {"may_have_arrived": 1})
 
 
 async def with_successors(

@@ -30,9 +30,9 @@ from .scanner import Receiver
 STOP_MARGIN_S: Final = 5.0
 """How much longer than an attempt a stopping relay waits, so that it can record the last results."""
 _AFTER_FAILURE: Final = {
-    WAITING: "will be retried, and blocks its key meanwhile",
+    WAITING: "will be retried, and the messages behind it wait",
     ASKING: "has failed too often, and will be reversed unless it was processed",
-    REVERSING: "is not reversed yet, and blocks its key meanwhile",
+    REVERSING: "is not reversed yet, and the messages behind it wait",
     "dropped": "is dropped, as it has no value and cannot be reversed. To skip such records, pass"
     " tombstones=False",
 }
@@ -258,7 +258,7 @@ class Relay:
             (origin, message.state, state, result.verdict),
             f"message %s {_AFTER_FAILURE[state]}: %s",
         )
-        is_bug = result.error is not None and result.verdict is Verdict.FAILED
+        is_bug = result.error is not None and not result.is_outage
         level = logging.ERROR if is_bug else logging.WARNING  # error trackers report only the former
         self._log.warn(subject, text, message.id, result.reason, level=level, error=result.error)
 

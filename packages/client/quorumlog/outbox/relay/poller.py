@@ -24,8 +24,10 @@ from ...databases.base import Result
 from ...databases.errors import RowExists
 from ..results import AttemptResult, Verdict
 from ..table import Message, in_ascii
+from ..throttled_log import ThrottledLog
 from . import leases
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue
+from .partitions import Partitions, Run
 from .scanner import Receiver, Scanner
 
 LEASE_MARGIN_S: Final = 20.0
@@ -47,25 +49,29 @@ class Poller:
         self._keep_s = keep_s
         receiver = receiver or Receiver()
         self._queue = FairQueue(receiver.least_cost)
-        self._scanner = Scanner(self._queue, poll_s, receiver)
+        self._is_free = receiver.is_free
+        self._partitions = Partitions(receiver.url, self._lease_s)
+        self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer)
         self._results: list[tuple[Message, AttemptResult]] = []
         """Not recorded yet. Nothing is claimed until they are, so the slots limit their number."""
         self._taken: list[Candidate] = []
         """Candidates that hold a slot, and are not claimed yet."""
         self._new_ids: Sequence[str] = ()
-        self._has_lost_claims = False
+        self._may_claim_more = False
         self._escapes_reasons = False
         """Whether the database has refused the characters of an error text."""
         self._remove_at = 0.0
         self._can_remove = True
+        self._log = ThrottledLog()
 
     def pause_s(self) -> float:
         """Return the time until the next poll, unless a delivery ends first."""
-        return 0.0 if self._has_lost_claims else self._scanner.pause_s()
+        return 0.0 if self._may_claim_more else self._scanner.pause_s()
 
     def finish(self, message: Message, *results: AttemptResult) -> None:
         """Free the slot of a message, and keep the results for it and its successors for the next poll."""
-        self._queue.release(message.number)
+        if not self._partitions.finish(message, results):
+            self._queue.release(message.number)
         self._results += zip((message, *message.successors), results, strict=False)
 
     async def poll(self, database: Database, *, claims: bool, new_ids: Sequence[str] = ()) -> list[Message]:
@@ -77,10 +83,10 @@ class Poller:
         if claims:
             await self._remove_expired(database)
         try:
-            claimed = await _transact(database, partial(self._poll_at_once, claims=claims))
+            claimed, run = await _transact(database, partial(self._poll_at_once, claims=claims))
         except Exception:
             await _transact(database, leases.check_table)
-            claimed = await self._poll_row_by_row(database, claims=claims)
+            claimed, run = await self._poll_row_by_row(database, claims=claims)
         successors = {message.number: len(message.successors) for message in claimed}
         lost = [each for each in self._taken if each.number not in successors]
         for candidate in self._taken:
@@ -89,15 +95,33 @@ class Poller:
         for candidate in lost:
             self._queue.release(candidate.number)
             self._scanner.ignore(candidate, self._lease_s)
-        self._results, self._taken, self._has_lost_claims = [], [], bool(lost)
-        return claimed
+        self._results, self._taken, self._may_claim_more = [], [], bool(lost or run.has_more)
+        self._partitions.committed(run)
+        if run.first is None:
+            return claimed
+        if run.first.is_new:
+            self._scanner.expect_more()
+        return [*claimed, run.first]
 
-    async def _poll_at_once(self, database: Database, *, claims: bool) -> list[Message]:
+    async def _poll_at_once(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
+        await self._partitions.release(database)
         await self._record(database, self._results, escapes=self._escapes_reasons)
         if not claims:
-            return []
+            return [], Run()
         await self._find(database)
-        return await self._add_successors(database, await leases.claim(database, self._taken, self._lease_s))
+        claimed = await self._add_successors(
+            database, await leases.claim(database, self._taken, self._lease_s)
+        )
+        return claimed, await self._claim_run(partial(self._partitions.claim, database))
+
+    async def _claim_run(self, claim: Callable[[str], Awaitable[Run]]) -> Run:
+        """Try the partitions until one has a run."""
+        has_more = False
+        for partition in self._partitions.ready() if self._is_free() else ():
+            if (run := await claim(partition)).first:
+                return run
+            has_more |= run.has_more
+        return Run(has_more=has_more)
 
     async def _add_successors(self, database: Database, claimed: list[Message]) -> list[Message]:
         """Divide half of the room that each destination has left among its keys."""
@@ -115,13 +139,16 @@ class Poller:
                 extended |= {message.number: message for message in found}
         return [extended.get(message.number, message) for message in claimed]
 
-    async def _poll_row_by_row(self, database: Database, *, claims: bool) -> list[Message]:
+    async def _poll_row_by_row(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
+        with suppress(Exception):  # the run then ends when its first message is finished or due
+            await _transact(database, self._partitions.release)
         for message, result in self._results:
             await self._record_alone(database, message, result)
         if not claims:
-            return []
+            return [], Run()
         await _transact(database, self._find)
-        return [message for each in self._taken for message in await self._claim_alone(database, each)]
+        claimed = [message for each in self._taken for message in await self._claim_alone(database, each)]
+        return claimed, await self._claim_run(partial(self._claim_run_alone, database))
 
     async def _find(self, database: Database) -> None:
         """Fill the queue, and take the candidates for which there are slots."""
@@ -158,12 +185,28 @@ class Poller:
             claim = partial(leases.claim, candidates=[candidate], lease_s=self._lease_s)
             return await _transact(database, claim)
         except Exception as error:
-            _log_row(candidate.number, "cannot read or claim it", error)
-            reason = f"the relay cannot read or claim this row: {type(error).__name__}"
+            await self._set_aside(database, candidate, error)
+            return []
+
+    async def _claim_run_alone(self, database: Database, partition: str) -> Run:
+        try:
+            return await _transact(
+                database, partial(self._partitions.claim, partition=partition, is_alone=True)
+            )
+        except Exception as error:
+            if self._partitions.chosen:
+                await self._set_aside(database, self._partitions.chosen, error)
+            else:
+                text = "the relay cannot claim a partition, and will retry: %s"
+                self._log.warn(kind := type(error).__name__, text, kind)
+            return Run()
+
+    async def _set_aside(self, database: Database, candidate: Candidate, error: Exception) -> None:
+        _log_row(candidate.number, "cannot read or claim it", error)
+        reason = f"the relay cannot read or claim this row: {type(error).__name__}"
         with suppress(Exception):  # such as for a locked row. Like any lost claim, it is ignored for a while
             postpone = partial(leases.postpone, candidate=candidate, reason=reason, delay_s=self._lease_s)
             await _transact(database, postpone)
-        return []
 
     async def _remove_expired(self, database: Database) -> None:
         """Delete old rows, in a transaction of its own: a failure must not stop deliveries."""

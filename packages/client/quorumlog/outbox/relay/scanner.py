@@ -14,7 +14,8 @@ candidates. Otherwise it takes a small share of the time, however many rows wait
 
 A message that a consumer has received is left to the processes that run it on the same source. If its
 lease has expired twice in a row, it may be what ends them. Such suspects go one at a time, and the one that
-was attempted longest ago goes first. So all others get through, and only the culprit stays stuck.
+was attempted longest ago goes first. So all others get through, and only the culprit stays stuck. If the
+consumer keeps the order of partitions, its messages go to `partitions.py` instead of the queue.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ from typing import Final, NamedTuple
 
 from ...databases import Database
 from ...databases.statements import listed, markers
+from ..metadata import PARTITION_CHARACTERS_MAX, partition_in
 from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
-from ..table import now_ms, payload_bytes
+from ..table import IN_KEY_ORDER, REVERSING, now_ms, oldest_of_key, payload_bytes
 from ..throttled_log import ThrottledLog
 from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, Route
 
@@ -47,9 +49,6 @@ INTERRUPTED: Final = (
 )
 """The reason of a received message whose lease has expired."""
 
-_IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
-"""All columns of the index, or MySQL would sort."""
-
 
 class _Row(NamedTuple):
     """A pending row. Texts are read in hex, since one that cannot be decoded would fail the whole page."""
@@ -59,7 +58,10 @@ class _Row(NamedTuple):
     url: str
     id: str
     key: str
+    metadata: str
+    """Only its beginning, which has the partition."""
     is_retry: bool
+    retries_reversal: bool
     interruptions: int
     """How many of its last attempts have left no result, up to two. It counts only for received messages."""
     size: int
@@ -81,6 +83,13 @@ class Receiver(NamedTuple):
     source: str = ""
     cost: Callable[[], int] = lambda: SLOT
     """Returns the shares of a slot that one of its messages takes at least."""
+    orders_partitions: bool = False
+    is_free: Callable[[], bool] = lambda: True
+    """Returns whether it can attempt a message now. Otherwise it leaves its partitions to other processes."""
+
+    @property
+    def url(self) -> str:
+        return consumer_url(self.name, self.source)
 
     def least_cost(self, url: str) -> int:
         return self.cost() if url.startswith(CONSUMER_SCHEME) else 1
@@ -89,10 +98,14 @@ class Receiver(NamedTuple):
 class Scanner:
     """Fills a queue from the table."""
 
-    def __init__(self, queue: FairQueue, poll_s: float, receiver: Receiver) -> None:
+    def __init__(
+        self, queue: FairQueue, poll_s: float, receiver: Receiver, offer: Callable[[str, int], None]
+    ) -> None:
+        """`offer` gets the partition and the number of each message that must wait for its turn there."""
         self._queue = queue
+        self._offer_in_partition = offer
         self._receiver = receiver
-        self._own_url = consumer_url(receiver.name, receiver.source)
+        self._own_url = receiver.url
         self._log = ThrottledLog()
         self._found_at = -inf
         """When a message was last due for its first attempt."""
@@ -116,6 +129,10 @@ class Scanner:
         if self._cursor is not None:
             return max(0.0, self._sweep_at - now)
         return min(max((now - self._found_at) / 4, PAUSE_S_MIN), self._poll_s)
+
+    def expect_more(self) -> None:
+        """Scan more often for a while, since a message was new."""
+        self._found_at = time.monotonic()
 
     def ignore(self, candidate: Candidate, seconds: float) -> None:
         """Do not queue a row that could not be claimed for this long, unless its due time changes."""
@@ -141,14 +158,9 @@ class Scanner:
         """Queue the oldest pending message of the key of each row with one of these numbers, or ids."""
         if not values:
             return
-        # With `=`, PostgreSQL may walk the primary key instead, and with `>=` MySQL scans. `>=` finds the
-        # oldest message of the next key if this one has none, which does no harm.
-        same_key = (
-            "message_key >= given.message_key" if database.is_postgres else "message_key = given.message_key"
-        )
         found = await database.select(
-            f"SELECT (SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND {same_key} {_IN_KEY_ORDER}"  # noqa: S608
-            f" LIMIT 1) FROM quorumlog_outbox given WHERE given.{column} IN ({markers(values)})",
+            f"SELECT {oldest_of_key(database)} FROM quorumlog_outbox given"  # noqa: S608
+            f" WHERE given.{column} IN ({markers(values)})",
             *values,
         )
         self._offer(await self._read_unless_queued(database, [number for (number,) in found if number]))
@@ -163,7 +175,7 @@ class Scanner:
         condition = "is_open IN (1, 2)" if database.is_mysql else "is_open = 1"
         if after:
             condition += " AND message_key > (SELECT message_key FROM quorumlog_outbox WHERE number = ?)"
-        rows = await _read(database, f"{condition} {_IN_KEY_ORDER} LIMIT {PAGE_ROWS}", *after)
+        rows = await _read(database, f"{condition} {IN_KEY_ORDER} LIMIT {PAGE_ROWS}", *after)
         self._offer(_first_of_each_key(rows))
         self._cursor = rows[-1].number if len(rows) == PAGE_ROWS else None
         self._is_one_page = not after and self._cursor is None
@@ -200,7 +212,9 @@ class Scanner:
             if row.due_unix_ms > now_unix_ms or self._ignored_until.get(row[:2], 0.0) >= now:
                 continue
             url, consumer = _from_hex(row.url), consumer_of(_from_hex(row.id))
-            if self._may_deliver(consumer, url):
+            if url == self._own_url and self._receiver.orders_partitions and not row.retries_reversal:
+                self._offer_in_partition(partition_in(_from_hex(row.metadata)), row.number)
+            elif self._may_deliver(consumer, url):
                 self._queue.put(_candidate(row, url))
                 self._found_at = self._found_at if row.is_retry else now
             elif now_unix_ms - row.due_unix_ms > UNATTENDED_MS:
@@ -228,9 +242,11 @@ def _candidate(row: _Row, url: str) -> Candidate:
 
 async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
     in_hex = "encode(convert_to({}, getdatabaseencoding()), 'hex')" if database.is_postgres else "HEX({})"
-    texts = ", ".join(f"{in_hex.format(name)} AS hex_{name}" for name in ("url", "id", "message_key"))
+    columns = "url", "id", "message_key", f"SUBSTR(check_back, 1, {PARTITION_CHARACTERS_MAX})"
+    texts = ", ".join(f"{in_hex.format(each)} AS hex_{index}" for index, each in enumerate(columns))
     rows = await database.select(
         f"SELECT number, due_unix_ms + 0 AS due, {texts}, reason <> '' AS is_retry,"  # noqa: S608 - no values
+        f" state = '{REVERSING}' AND failures > 0 AS retries_reversal,"
         f" CASE WHEN lease = '' OR SUBSTR(url, 1, {len(CONSUMER_SCHEME)}) <> '{CONSUMER_SCHEME}' THEN 0"
         f" WHEN reason = '{INTERRUPTED}' THEN 2 ELSE 1 END AS interruptions,"
         f" CASE WHEN SUBSTR(url, 1, 4) = 'http' THEN 0 ELSE {payload_bytes(database)} END AS size"
