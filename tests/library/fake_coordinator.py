@@ -67,6 +67,8 @@ class FakeCoordinator:
         fault = self.faults.pop(0) if self.faults else ""
         if fault == "fail":
             return web.json_response({"message": "no leader"}, status=503)
+        if fault == "deny":
+            return web.json_response({"message": "send a token"}, status=401)
         if fault == "pause":
             return web.json_response({"message": "transactions of a backup"}, status=423)
         if what == "query":

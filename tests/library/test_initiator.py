@@ -292,7 +292,7 @@ async def service(bank: Bank) -> AsyncIterator[str]:
         return web.json_response({"dtm_result": "FAILURE", "message": "not enough money"})
 
     async def create(request: web.Request) -> web.Response:
-        return web.json_response({"item": "POWER FAILURE lamp"}, status=201)
+        return web.json_response({"item": "lamp"}, status=201)
 
     async def redirect(request: web.Request) -> web.Response:
         return web.Response(status=308, headers={"Location": "/take"})
@@ -343,7 +343,7 @@ async def test_a_try_may_create_something(
 ) -> None:
     async with coordinator.tcc(Tcc(gid="g")) as tries:
         created = await tries.call(f"{service}/create", "http://a/pay", "http://a/give")
-    assert (created, fake.transactions["g"]["status"]) == ({"item": "POWER FAILURE lamp"}, "submitted")
+    assert (created, fake.transactions["g"]["status"]) == ({"item": "lamp"}, "submitted")
 
 
 @pytest.mark.parametrize("catch", [False, True])
@@ -489,6 +489,14 @@ async def test_without_the_database_the_coordinator_must_check_back(
 
     with pytest.raises(sqlite3.OperationalError, match="no database"):
         await coordinator.send(message(), connect, take)
+    assert fake.transactions["g"]["status"] == "prepared"
+
+
+async def test_a_committed_message_stands_if_its_submit_is_denied(
+    fake: FakeCoordinator, coordinator: Coordinator, bank: Bank
+) -> None:
+    fake.faults = ["", "deny"]
+    assert await coordinator.send(message(), bank.connect, take) == "taken"
     assert fake.transactions["g"]["status"] == "prepared"
 
 

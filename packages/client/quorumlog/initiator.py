@@ -45,6 +45,7 @@ from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
 from .values import result_type
 
 Phase = TypeVar("Phase", bound=FirstPhase)
+_Error = type[TransactionError]
 
 URLS_VARIABLE: Final = "QUORUMLOG_COORDINATOR"
 TOKEN_VARIABLE: Final = "QUORUMLOG_COORDINATOR_TOKEN"  # noqa: S105 - the name of the variable
@@ -328,7 +329,7 @@ class Coordinator:
         if has_fingerprint:
             body |= {payload_digests.FIELD: digest, redeliveries.COMMITTED_FIELD: committed}
         try:
-            await self._decide("submit", body)
+            await self._decide("submit", body, denied=Unavailable)
         except PolicyUnmet:
             pass  # the prepared message has met the policy, so a check-back could replace this request
         except (Unavailable, OutcomeUnknown):
@@ -420,14 +421,15 @@ class Coordinator:
                 " stored: retry with the same id, which raises RolledBack if it has timed out by then",
             ) from error
 
-    async def _decide(self, path: str, body: Mapping[str, Any]) -> Ack:
+    async def _decide(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Ack:
         """Submit or abort a prepared transaction, which would otherwise wait for its timeout."""
-        return await despite_cancellation(partial(self._post, path, body))
+        return await despite_cancellation(partial(self._post, path, body, denied))
 
-    async def _post(self, path: str, body: Mapping[str, Any]) -> Ack:
-        return read_ack(ack_field_of(await self._request(path, body)), body["gid"])
+    async def _post(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Ack:
+        return read_ack(ack_field_of(await self._request(path, body, denied)), body["gid"])
 
-    async def _request(self, path: str, body: Mapping[str, Any]) -> Reply:
+    async def _request(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Reply:
+        """`denied` is raised if the coordinator refuses the client's token, or its lack of one."""
         try:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
@@ -457,7 +459,7 @@ class Coordinator:
                 if isinstance(content, dict):
                     rollback.may_be_committed = content.get("may_be_committed", rollback.may_be_committed)
                 raise rollback
-        raise Rejected(body["gid"], f"{reply.status}: {text}")
+        raise (denied if reply.status in (401, 403) else Rejected)(body["gid"], f"{reply.status}: {text}")
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> bool:
         """Roll a prepared transaction back because of `error`, which the caller then raises.
