@@ -22,6 +22,10 @@ older releases ignore them, since they read only their own sequence numbers."""
 SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
 VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
+SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
+"""The data of the entry from which on a JsonMachine rolls back refused commands (json_machine/switch.py).
+Releases up to 0.12.0 take it for a command of too high a version, and stop. No later one passes it on."""
+
 
 def version_of(data: bytes) -> int:
     """Return the version in the data of a command's entry; 0 if it has none."""

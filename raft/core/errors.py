@@ -208,14 +208,19 @@ class StateDiverged(Stopping):
     """This member does not serve, because its state contradicts what the voters decided. It still votes."""
 
 
+class StateDisputed(StateDiverged):
+    """The read barrier has passed, but this member's state differs from a voter's, and no majority shares
+    it. What the member knows of the membership is current."""
+
+
 class UpgradeRequired(Stopping):
     """This member does not serve, because the next command needs a newer version of the program. It still
     votes."""
 
 
 class Refused(RaftError):
-    """Raise this in the `apply` function of a JsonMachine, before any change, to refuse a command. The caller
-    of `propose` gets it. Unlike other exceptions it causes no rollback, so it costs nothing."""
+    """Raise this in the `apply` function of a JsonMachine to refuse a command. Whatever the command has
+    changed is rolled back, and the caller of `propose` gets this error."""
 
 
 class JoinTimeout(RaftError):

@@ -9,6 +9,7 @@ Members may run different programs: during an upgrade, or by mistake. One rule s
 
 machine.py        the public class
 replica.py        one member's copy of the state: applies commands, rolls back, and saves
+switch.py         when a cluster begins to roll back refused commands
 encoding.py       the state as JSON, including the types that JSON lacks
 defaultdicts.py   keeps lookups from changing the state
 files.py          the image of the state, and the other files of its directory

@@ -7,7 +7,7 @@ and once per election timeout. A member judges only its own state:
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not, and is overruled--> diverged
        |                                                                  rebuilding <--backoff--'
-       |--with a version: overruled by voters that share another digest--> diverged --restart--> rebuilding
+       |--overruled by voters that share another digest--> diverged --restart--> rebuilding
        '--a command of a newer version--> outdated --restart with that version--> serving
 
     rebuilding --a voter's snapshot--> serving                          A new member starts as rebuilding.
@@ -16,8 +16,8 @@ A voter is *sound* if it has a state that is not suspect. Calls at a suspect mem
 digests alone needs a restart, since it would come back, and reads would show it until the next comparison.
 
 Only a majority of sound voters overrules a state, and copies do not count (digest_history.py). Without one,
-each member keeps its state, and `problem` asks the operator to choose. A disputed state is sent to other
-members only if the operator has marked it as trusted (files.py).
+each member keeps its state, and `problem` asks the operator to choose. A disputed state is not sent to other
+members, and is read only if a majority shares it, unless the operator has marked it as trusted (files.py).
 
 A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
 """
@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from raft.core.errors import StateDiverged, Stopping, TransferFailed, UpgradeRequired
+from raft.core.errors import StateDisputed, StateDiverged, Stopping, TransferFailed, UpgradeRequired
 from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.placement import LeaderReason
 from raft.core.ready import Role
@@ -42,6 +42,7 @@ from raft.json_machine.held_results import HeldResults
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.peer import Peer, vote_in
 from raft.json_machine.replica import NEW_MEMBER, Replica
+from raft.json_machine.switch import Switch
 from raft.json_machine.voter_versions import VoterVersions, too_new
 from raft.json_machine.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
 from raft.runtime.components import Components
@@ -73,7 +74,7 @@ CHOOSE_A_SIDE: Final = (
 )
 
 FIX_NONDETERMINISM: Final = (
-    "What to do: to let members join or catch up now, create state/trusted in the leader's data directory, "
+    "What to do: to let a member serve and send its state now, create state/trusted in its data directory, "
     "while it runs. To end the dispute, make `apply` deterministic, and then propose a command that "
     "overwrites the values that differ"
 )
@@ -113,6 +114,9 @@ class Comparison(StateCheck):
         self._compared: tuple[LogIndex, set[NodeId]] = (0, set())
         """The index of the latest digest, and the members whose digests it was compared with."""
         self._versions = VoterVersions()
+        self._outnumbered: set[NodeId] = set()
+        """The members that differed while a majority of the voters shared this state."""
+        self._is_trusted = False
         self._saved_history: DigestHistory | None = replica.history
         if replica.is_history_lost:
             replica.history = DigestHistory(disputers=self._voter_ids - {self._core.node_id})
@@ -139,6 +143,10 @@ class Comparison(StateCheck):
         snapshots.donors = self._donors
         proposals.command_version = self.version_of
         snapshots.check_before_sending(self._objection)
+        self._switch = Switch(components, is_founder=not (parts.log.last_index or snapshots.is_lost))
+        proposals.before_feed = self._propose_switch
+        if components.leader_acks is not None:
+            components.leader_acks.before_feed = self._propose_switch
         self._admit_proposals()
 
     @property
@@ -161,6 +169,7 @@ class Comparison(StateCheck):
         if is_periodic:
             self._forget_absent()
             self._results.forget_ended()
+            self._look_for_trust()
             for node_id, index in self._contradictions().items():
                 self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
             self._is_sync_due = self._synced != replica.vote.outcomes
@@ -174,6 +183,8 @@ class Comparison(StateCheck):
             self._limit_suspicion()
             self._break_deadlock()
             self._save_history(retries=is_periodic)
+        if self._core.role is Role.LEADER and not is_lost:
+            self._propose_switch()
         self._count_votes()
         self._update_refusal()
         connected = self._parts.transport.connected()
@@ -199,6 +210,7 @@ class Comparison(StateCheck):
         before = self._peers.get(report.sender)
         self._peers[report.sender] = Peer(report, vote, self._ticks)
         self._versions.record(report.sender, report.version)
+        self._switch.record(report.sender, report.knows_switch)
         was_copy = before is not None and before.report.is_copy and before.has_state
         if report.is_copy and report.has_state and not was_copy:
             self._digests.is_urgent = True  # a copy does not count until it has been compared
@@ -221,6 +233,7 @@ class Comparison(StateCheck):
         self._digests.reset()
         self._digests.is_urgent = True
         self.mismatched.clear()
+        self._outnumbered, self._is_trusted = set(), False
         self._update_refusal()
 
     # Proposals
@@ -234,6 +247,9 @@ class Comparison(StateCheck):
         if self._version_max is not None and version > self._version_max:
             raise too_new()
         return version
+
+    def _propose_switch(self) -> bool:
+        return self._replica.is_switched or self._switch.propose(self._ticks)
 
     def _admit_proposals(self) -> None:
         """Let proposals wait until this member has a state, and knows which versions it may propose."""
@@ -280,6 +296,7 @@ class Comparison(StateCheck):
             is_outdated=self._needed_version > 0,
             is_copy=replica.history.is_copy,
             matched=tuple(sorted(replica.history.matched)),
+            knows_switch=True,
         )
 
     def _forget_absent(self) -> None:
@@ -347,7 +364,8 @@ class Comparison(StateCheck):
         self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
         self._admit_proposals()
         self._results.release(self.confirmed_index)
-        self._reads.limit_to(self.confirmed_index)
+        self._admit_reads()
+        self._applier.slice_entries_max = replica.batch_commands_max
         if self._proposals.fresh and not self._proposals.is_paused:
             self._wake()  # they may have waited for the state, or for the results of earlier ones
         is_leader = core.role is Role.LEADER
@@ -480,7 +498,7 @@ class Comparison(StateCheck):
                 answers.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks
             ):
                 self._diverge(self._suspicion, needs_restart=False)
-        elif replica.version and own:
+        elif own:
             for digest in set(answers.values()) - {own}:
                 if self._is_overruled_by(i for i in answers if answers[i] == digest):
                     self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)
@@ -497,6 +515,9 @@ class Comparison(StateCheck):
         )
         stateless = {node_id for node_id, peer in self._peers.items() if not peer.has_state}
         self._replica.history = history._replace(disputers=history.disputers - stateless)
+        self._outnumbered -= equal.keys()
+        if self._core.membership.committed.has_quorum([self._core.node_id, *equal]):
+            self._outnumbered |= history.disputers | (digests.keys() - equal.keys())
         self._dispute_ticks = self._dispute_ticks + 1 if self._dispute else 0
         if self._dispute_ticks == self._period_ticks:
             logger.error("%s", self._dispute)
@@ -514,18 +535,33 @@ class Comparison(StateCheck):
         self._saved_history = history
         self._parts.snapshot_worker.submit(partial(self._replica.files.write_history, history), saved)
 
+    def _admit_reads(self) -> None:
+        """Serve no read while a voter has another state, and no majority has shared this one. At first they
+        only wait, since the digests that settle it may be about to arrive."""
+        is_readable = self._replica.history.disputers <= self._outnumbered or self._is_trusted
+        is_refused = not is_readable and self._dispute_ticks > self._lifetime_ticks
+        self._reads.refusal = partial(StateDisputed, self._dispute) if is_refused else None
+        self._reads.limit_to(self.confirmed_index if is_readable or is_refused else 0)
+
+    def _look_for_trust(self) -> None:
+        def found(is_trusted: object, _: BaseException | None) -> None:
+            self._is_trusted = bool(is_trusted)
+
+        if self._replica.history.disputers or self._is_trusted:
+            self._parts.snapshot_worker.submit(self._replica.files.is_trusted, found)
+
     @property
     def _dispute(self) -> str:
-        """Describes a difference in digests that no majority settles. Empty if there is none, and for a
-        program without a version, which may keep harmless differences."""
-        if not (self._replica.version and self._replica.history.disputers):
+        """Describes a difference in digests that no majority settles. Empty if there is none."""
+        if not self._replica.history.disputers:
             return ""
         members = ", ".join(f"{node_id:x}" for node_id in sorted(self._replica.history.disputers))
         return (
             f"this member's state differs from that of member {members}, and no majority of independent "
-            f"states confirms it, so it is sent to nobody unless the file {self._replica.files.trusted_path} "
-            "exists. If all members have always run the same program, its `apply` is not deterministic: it "
-            f"may depend on a clock, random numbers or the order of a set. {FIX_NONDETERMINISM}. "
+            f"states confirms it. Unless the file {self._replica.files.trusted_path} exists, it is "
+            "sent to nobody, and is read only if a majority shares it. If all members have always run the "
+            "same program, its `apply` is not deterministic: it may depend on a clock, random numbers or the "
+            f"order of a set. {FIX_NONDETERMINISM}. "
             f"If they have run different programs, one of those may be faulty. {CHOOSE_A_SIDE}"
         )
 
@@ -628,7 +664,7 @@ class Comparison(StateCheck):
     async def _objection(self, receiver: NodeId) -> str:
         """Return why this state must not be sent. It is first compared with the other voters that run."""
         index, end_ticks = self._replica.applied_index, self._ticks + self._lifetime_ticks
-        if self._replica.version and receiver in self._parts.transport.connected():
+        if receiver in self._parts.transport.connected():
             self._digests.is_urgent |= not self._is_compared(index, receiver)
             while not self._is_compared(index, receiver) and self._ticks < end_ticks:
                 self._ticked.clear()

@@ -5,7 +5,7 @@
     rebuild.json      exists while the state must be replaced by another member's, and says why
     discarded         accompanies the rebuild.json of a state that has diverged
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
-    trusted           created by an operator: the state is sent although it is disputed
+    trusted           created by an operator: the state is read and sent although it is disputed
     diverged-*.json   the images of states that differed from another member's, and were replaced
     replaced-*.json   the images of states that were too far behind to be compared, and were replaced
 
@@ -55,6 +55,8 @@ DIVERGED_KEPT_MAX: Final = 10
 
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
+SWITCHED_FORMAT: Final = 3
+"""Of an image after the entry SWITCH, plain or tagged. Releases up to 0.12.0 refuse it."""
 
 
 class Image(NamedTuple):
@@ -64,6 +66,8 @@ class Image(NamedTuple):
     state: Encoded
     version: int = 0
     """The highest version of a command that was applied."""
+    is_switched: bool = False
+    """Whether the entry SWITCH was applied (switch.py)."""
 
     @property
     def applied_index(self) -> LogIndex:
@@ -78,6 +82,8 @@ class Image(NamedTuple):
             "history": history,
             "history_crc32": _checksum(history),
         }
+        if self.is_switched:
+            header |= {"format": SWITCHED_FORMAT, "is_tagged": self.state.is_tagged}
         header["header_crc32"] = _checksum(header)
         return json.dumps(header).encode() + b"\n" + self.state.text
 
@@ -88,8 +94,8 @@ class Image(NamedTuple):
         header = json.loads(first)
         if not isinstance(header, dict) or not isinstance(header.get("format"), int):
             raise ValueError("not a state")
-        if header["format"] > TAGGED_FORMAT:
-            raise FormatTooNew(path, header["format"], TAGGED_FORMAT)
+        if header["format"] > SWITCHED_FORMAT:
+            raise FormatTooNew(path, header["format"], SWITCHED_FORMAT)
         header_crc32 = header.pop("header_crc32", None)  # releases up to 0.7.0 wrote none
         if header_crc32 not in (None, _checksum(header)):
             raise ValueError("the checksum of the header is wrong")
@@ -99,7 +105,8 @@ class Image(NamedTuple):
             raise ValueError("the checksum is wrong")
         version, *failures = history  # releases up to 0.5.0 recorded no failures
         outcomes = Outcomes.decode(failures, index) if failures else Outcomes(index, index, index)
-        return cls(outcomes, Encoded(text, header["format"] == TAGGED_FORMAT), version)
+        is_tagged = header.get("is_tagged", header["format"] == TAGGED_FORMAT)
+        return cls(outcomes, Encoded(text, is_tagged), version, header["format"] == SWITCHED_FORMAT)
 
 
 def _checksum(content: object) -> int:
@@ -231,7 +238,7 @@ class Files:
         self._remove(DIGESTS_NAME)
 
     def is_trusted(self) -> bool:
-        """Whether an operator lets this member send a disputed state. An I/O error counts as no."""
+        """Whether an operator lets this member serve and send a disputed state. An I/O error counts as no."""
         return os.path.exists(self.trusted_path)
 
     def revoke_trust(self) -> None:

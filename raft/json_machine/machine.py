@@ -28,14 +28,15 @@ class JsonMachine(CheckedMachine, Generic[S]):
     persistence and snapshots itself.
 
     `apply` must be deterministic: it may depend only on its two arguments. It changes the state in place, and
-    its return value is the result of `propose`. To refuse a command, it raises raft.Refused before any
-    change. Any other exception also reaches the caller of `propose`, and the state is rolled back, which
-    takes as long as reading the whole state. An exception that `apply` returns counts like raft.Refused.
+    its return value is the result of `propose`. To refuse a command, it raises raft.Refused. That, like any
+    other exception that it raises or returns, reaches the caller of `propose`, and the state is rolled back.
+    A rollback takes as long as reading the whole state, and may call `apply` again for earlier commands.
 
     If members run different programs, a command takes effect only if it succeeds at a majority of the voters,
     and `propose` waits until that is decided. A member whose state then differs stops serving
     (raft.StateDiverged) until it has fetched a voter's state. If no majority has independently reached
-    another state, it keeps its own, and `NodeStatus.state_problem` asks the operator to choose.
+    another state, it keeps its own, and `NodeStatus.state_problem` asks the operator to choose. Meanwhile
+    it serves reads only if a majority shares that state.
 
     `state` is the initial state of a new cluster, a dict or a list. A member that joins gets the cluster's
     state instead. Besides JSON's types, keys and values may be tuple, set, frozenset, bytes, deque, Counter,
@@ -45,7 +46,6 @@ class JsonMachine(CheckedMachine, Generic[S]):
 
     `version`, from 1 to 65535, is the version of `apply`. Commands carry their proposer's version. A member
     with a lower one, or none, stops serving at such a command until it is upgraded (raft.UpgradeRequired).
-    With a version, a member also stops serving if its digest differs from that of a majority of the voters.
     A learner refuses to propose a command that no majority of the voters can apply (raft.ProposalDropped).
 
     `command_version(command)` returns the version that introduced a command, or 0 if the program had it
@@ -124,7 +124,15 @@ class JsonMachine(CheckedMachine, Generic[S]):
         self._replica.use_copy(sink.image)
 
     def make_check(self, components: Components) -> StateCheck:
+        self.follow_log()
+        components.applier.on_switch = self.apply_switch
         return Comparison(self._replica, components)
+
+    def follow_log(self) -> None:
+        self._replica.follows_log = True
+
+    def apply_switch(self) -> None:
+        self._replica.is_switched = True
 
     def discard_initial_state(self, *, is_new: bool = True) -> None:
         self._replica.discard_initial_state(is_new=is_new)

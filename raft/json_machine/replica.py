@@ -46,6 +46,13 @@ KEPT_BYTES_MAX: Final = 1024 * 1024
 and after a command fails. If the state is larger, they may reach twice its size, so that images remain the
 smaller part of the work."""
 
+ROLLBACK_BYTES_MAX: Final = 1024 * 1024
+"""How much state the rollbacks of one `apply` may decode, in about 10 ms. Then the event loop gets its turn,
+so that a burst of refusals delays no heartbeat."""
+
+ROLLBACKS_PER_FLUSH_MAX: Final = 256
+"""A restart repeats the rollbacks since the last flush, however small their commands are."""
+
 NEW_MEMBER: Final = Rebuild("this member is new")
 
 
@@ -73,6 +80,7 @@ class Replica(Generic[S]):
         index, and a `flush` that has waited for the lock must not write it."""
         self._first_image = Image(Outcomes(), encode_state(state))
         self._flush_after_bytes = 1
+        self._unflushed_rollbacks = 0
         self.defaultdicts = Defaultdicts()
         self.history = DigestHistory()
         self.is_history_lost = False
@@ -82,6 +90,8 @@ class Replica(Generic[S]):
         """False in a new directory, and in one of an older release."""
         self.unrecorded_index: LogIndex = 0
         """An older release may have applied the commands up to this index without recording it."""
+        self.follows_log = False
+        """Whether the commands come from a log. Its refusals are rolled back only after SWITCH."""
         self.use(self._first_image)
 
     def load(self, path: str) -> None:
@@ -113,6 +123,7 @@ class Replica(Generic[S]):
         """Those of the commands that are being applied. `outcomes` does not have them yet."""
         self.state_version = image.version
         """The highest version of a command that was applied."""
+        self.is_switched = image.is_switched
         self.needed_version = 0
         """The version of a snapshot that was too new for this member."""
         self.rebuild = None
@@ -129,7 +140,7 @@ class Replica(Generic[S]):
         self._image = image
         self._kept: list[bytes] = []
         """The commands since the image that were not rolled back."""
-        self._kept_bytes = self._retry_after_bytes = 0
+        self._kept_bytes = self._retry_after_bytes = self._replayed_bytes = 0
         self.save_error = ""
         self._search_defaultdicts()
 
@@ -148,6 +159,10 @@ class Replica(Generic[S]):
     @property
     def image_bytes(self) -> int:
         return len(self._image.state.text)
+
+    @property
+    def batch_commands_max(self) -> int:
+        return max(1, ROLLBACK_BYTES_MAX // self.image_bytes)
 
     def agrees_with_vote(self, outcomes: Outcomes) -> bool:
         """False also if the vote is so far ahead that it no longer lists these commands."""
@@ -207,12 +222,15 @@ class Replica(Generic[S]):
             self._roll_back(command.index)
             return error
         if isinstance(result, Exception):
+            if self.is_switched or not self.follows_log:
+                self._roll_back(command.index)
+                return result
             self._failures.append(command.index)
         elif must_fail:
             self._roll_back(command.index)
             return Refused("the command failed when it was first applied, by a different program")
-        # Refused commands are kept too. If one did change the state, a rollback must not undo that at only
-        # those members whose image is older.
+        # Before the switch, refused commands are kept too. If one did change the state, a rollback must not
+        # undo that at only those members whose image is older.
         self._kept.append(command.data)
         self._kept_bytes += len(command.data) + COMMAND_OVERHEAD_BYTES
         if type(result) in SCALARS or isinstance(result, Exception) or not command.is_awaited:
@@ -236,7 +254,9 @@ class Replica(Generic[S]):
         for data in self._kept:
             with suppress(Refused):
                 self._function(self.state, decode_command(data))
-        if self._kept_bytes > max(self.image_bytes, self._retry_after_bytes):
+        self._unflushed_rollbacks += 1
+        self._replayed_bytes += self._kept_bytes
+        if self._replayed_bytes > self.image_bytes and self._kept_bytes > self._retry_after_bytes:
             self._renew_image(self.outcomes.followed_by(self._failures, index))  # for a faster next rollback
         else:
             self._search_defaultdicts()
@@ -277,9 +297,11 @@ class Replica(Generic[S]):
 
     def flush_wanted(self) -> bool:
         bytes_max = max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
-        return self._kept_bytes >= bytes_max and not self.suspect_index
+        is_due = self._kept_bytes >= bytes_max or self._unflushed_rollbacks >= ROLLBACKS_PER_FLUSH_MAX
+        return is_due and not self.suspect_index
 
     def flush(self) -> LogIndex:
+        self._unflushed_rollbacks = 0
         if not self.files.path or self.rebuild is not None:
             return 0
         image = self.take_image()
@@ -303,7 +325,8 @@ class Replica(Generic[S]):
 
     def _renew_image(self, outcomes: Outcomes) -> None:
         try:
-            self._set_image(Image(outcomes, encode_state(self.state, self.defaultdicts), self.state_version))
+            state = encode_state(self.state, self.defaultdicts)
+            self._set_image(Image(outcomes, state, self.state_version, self.is_switched))
         except UnsupportedState as error:
             self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
             self._record_unsupported(error)

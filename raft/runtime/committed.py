@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from raft.common.origin import ORIGIN_BYTES
+from raft.common.origin import ORIGIN_BYTES, SWITCH
 from raft.core.errors import Compacted
 from raft.core.types import EntryKind, LogIndex
 from raft.core.view import RaftView
@@ -57,5 +57,5 @@ class CommittedCommands:
             entries = log.entries(after + 1, last + 1, READ_BYTES_MAX)
             after = entries[-1].index
             for index, term, kind, data in entries:
-                if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES:
+                if kind == EntryKind.COMMAND and len(data) >= ORIGIN_BYTES and data != SWITCH:
                     yield Command(index, term, data[ORIGIN_BYTES:])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raft.common.origin import ORIGIN_BYTES
+from raft.common.origin import ORIGIN_BYTES, SWITCH
 from raft.core.membership_codec import decode_membership
 from raft.core.types import EntryKind, LogIndex, Membership, Term
 
@@ -21,7 +21,8 @@ class LogEntry(NamedTuple):
     @property
     def command(self) -> bytes | None:
         """The command as it was given to `propose`. None for the library's internal entries."""
-        return self.data[ORIGIN_BYTES:] if self.kind == EntryKind.COMMAND.name.lower() else None
+        is_command = self.kind == EntryKind.COMMAND.name.lower() and self.data != SWITCH
+        return self.data[ORIGIN_BYTES:] if is_command else None
 
     @property
     def membership(self) -> Membership | None:

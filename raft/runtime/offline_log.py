@@ -11,10 +11,11 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from raft.common.origin import version_of
+from raft.common.origin import SWITCH, version_of
 from raft.core.errors import StorageError
 from raft.core.types import LogIndex, Term
 from raft.runtime.log_entries import LogEntry
+from raft.runtime.state_check import CheckedMachine
 from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, VersionedCommand, finish_write
 from raft.storage.inspection import Inspection, Verdict
 from raft.storage.log_index import TermRuns
@@ -103,7 +104,11 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     if is_only_committed:
         last_index = min(last_index, committed)
     entries = takewhile(lambda entry: entry.index <= last_index, _entries(found, applied))
+    if isinstance(machine, CheckedMachine):
+        machine.follow_log()
     for group in _groups(entries):
+        if group[0].data == SWITCH and isinstance(machine, CheckedMachine):
+            machine.apply_switch()
         machine.apply(list(_commands(group)), group[-1].index)
         if machine.flush_wanted():
             finish_write(machine)
@@ -128,6 +133,9 @@ def _groups(entries: Iterator[LogEntry]) -> Iterator[list[LogEntry]]:
     group: list[LogEntry] = []
     size = 0
     for entry in entries:
+        if group and entry.data == SWITCH:
+            yield group
+            group, size = [], 0
         group.append(entry)
         size += len(entry.data)
         if len(group) >= GROUP_ENTRIES_MAX or size >= GROUP_BYTES_MAX:

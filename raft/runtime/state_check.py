@@ -49,7 +49,9 @@ class StateCheck(Plugin):
             self._donor.state_requested(message)
         elif isinstance(message, StateReport) and message.vote:
             # The sender compares states, and must not wait for this member's vote.
-            reply = StateReport(core.node_id, message.sender, core.term, core.applied_index, (), 0, "", 0)
+            reply = StateReport(
+                core.node_id, message.sender, core.term, core.applied_index, (), 0, "", 0, knows_switch=True
+            )
             self._parts.transport.send([reply])
 
 
@@ -60,6 +62,14 @@ class CheckedMachine(ABC):
     @abstractmethod
     def make_check(self, components: Components) -> StateCheck:
         """Return the check for the node that runs this machine. For the runtime only."""
+
+    @abstractmethod
+    def follow_log(self) -> None:
+        """Prepare for the commands of a log, which may be an older release's. For the runtime only."""
+
+    @abstractmethod
+    def apply_switch(self) -> None:
+        """Apply the entry SWITCH, which is the next one. For the runtime only."""
 
     @abstractmethod
     def discard_initial_state(self, *, is_new: bool = True) -> None:

@@ -117,6 +117,8 @@ class LeaderAcks(Plugin):
         self._clock = clock
         self._deadlines = deadlines
         self._counters = counters
+        self.before_feed: Callable[[], bool] = lambda: True
+        """Called before writes are proposed. They wait if it returns False."""
         self._fresh: list[_Write] = []
         self._appended: deque[_Write] = deque()
         """Appended writes in the order of their entries, until their fate is known."""
@@ -168,7 +170,7 @@ class LeaderAcks(Plugin):
 
     def feed(self) -> None:
         """Propose the fresh writes to the core, as one batch."""
-        if not self._fresh:
+        if not self._fresh or not self.before_feed():
             return
         fresh, self._fresh = self._fresh, []
         writes = [write for write in fresh if not write.future.done()]

@@ -17,7 +17,7 @@ from raft.core.types import NodeId
 from raft.core.view import RaftView
 from raft.runtime.membership import join_rules
 from raft.runtime.membership.join_rules import Answers, Decision, EmptyMember, Step, addresses_of, clusters_in
-from raft.runtime.membership.joining import NotYet, Place, catch_up
+from raft.runtime.membership.joining import NotYet, Place, catch_up, membership_barrier
 from raft.runtime.membership.members import check_peer_urls, infos_of
 from raft.storage.directory import random_incarnation
 from raft.storage.record import Identity
@@ -164,7 +164,7 @@ class JoinRequests:
         if node.leader != node.node_id:
             return None
         try:
-            await node.read_barrier(timeout_s=BARRIER_S)
+            await membership_barrier(node, BARRIER_S)
         except RaftError:
             return None
         if node.leader != node.node_id:

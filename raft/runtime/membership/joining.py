@@ -19,6 +19,7 @@ import hashlib
 import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft.core.errors import (
@@ -28,6 +29,7 @@ from raft.core.errors import (
     JoinTimeout,
     OutcomeUnknown,
     RaftError,
+    StateDisputed,
     Stopping,
 )
 from raft.core.types import NO_NODE, NodeId
@@ -82,11 +84,17 @@ def urls_of(addresses: str | Iterable[str]) -> tuple[str, ...]:
     return tuple(address if "://" in address else f"http://{address}" for address in given)
 
 
+async def membership_barrier(node: Node, timeout_s: float) -> None:
+    """Wait until `node.members` is current, even if its state must not be read."""
+    with suppress(StateDisputed):
+        await node.read_barrier(timeout_s=timeout_s)
+
+
 async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: float) -> NodeId:
     """See Node.admit."""
 
     async def attempt(timeout_s: float) -> NodeId:
-        await node.read_barrier(timeout_s=timeout_s)
+        await membership_barrier(node, timeout_s)
         member = next((each for each in node.members.values() if overlap(each.peer_urls, urls)), None)
         if member is None:
             # Concurrent calls derive the same id, so they cannot add one address twice.
@@ -258,7 +266,7 @@ async def catch_up(node: Node, *, is_learner: bool, due_s: float) -> None:
     """Wait until a new member is up to date, and have it promoted unless `is_learner`."""
 
     async def attempt(timeout_s: float) -> None:
-        await node.read_barrier(timeout_s=timeout_s)
+        await membership_barrier(node, timeout_s)
         if node.node_id not in node.members:
             raise NotYet("its addition is not committed yet")
         if not is_learner and node.members[node.node_id].is_learner:

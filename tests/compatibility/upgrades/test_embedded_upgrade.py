@@ -24,15 +24,23 @@ assert raft.__file__.startswith(os.getcwd())
 
 def apply(state, command):
     state[command[0]] = command[1]
+    if command[1] == "refuse":
+        raise raft.Refused("too late")
     return len(state)
 
-async def main(path, address):
-    config = raft.NodeConfig(data_dir=path, node_id=1, members=raft.members_at(address))
-    node = await raft.Node.start(config, raft.JsonMachine(apply, {"initial": 0}))
+async def main(path, *addresses):
+    config = raft.NodeConfig(data_dir=path, node_id=int(path[-1]), members=raft.members_at(*addresses))
+    machine = raft.JsonMachine(apply, {"initial": 0})
+    try:
+        node = await raft.Node.start(config, machine)
+    except raft.RaftError as error:
+        sys.stdin.readline()
+        return print(json.dumps(type(error).__name__))
     while line := await asyncio.to_thread(sys.stdin.readline):
         method, arguments, options = json.loads(line)
         try:
             result = await getattr(node, method)(*arguments, **options)
+            result = machine.state if method == "read_barrier" else result
         except Exception as error:
             result = type(error).__name__
         print(json.dumps(result), flush=True)
@@ -44,17 +52,27 @@ asyncio.run(main(*sys.argv[1:]))
 
 def apply(state: dict, command: list) -> int:
     state[command[0]] = command[1]
+    if command[1] == "refuse":
+        raise raft.Refused("too late")
     return len(state)
 
 
 @asynccontextmanager
 async def released_member(
-    release: Release, root: Path, address: str
+    release: Release, root: Path, *addresses: str, node_id: int = 1
 ) -> AsyncIterator[Callable[..., Awaitable[object]]]:
     """Yield a function that calls a method of a node of this release."""
-    release.unpack(root / "source")
+    if not (root / "source").exists():
+        release.unpack(root / "source")
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", PROGRAM, root / "1", address, cwd=root / "source", stdin=PIPE, stdout=PIPE
+        sys.executable,
+        "-c",
+        PROGRAM,
+        root / str(node_id),
+        *addresses,
+        cwd=root / "source",
+        stdin=PIPE,
+        stdout=PIPE,
     )
 
     async def call(method: str, *arguments: object, **options: object) -> object:
@@ -69,9 +87,7 @@ async def released_member(
 
 
 @pytest.mark.parametrize("release", since("0.5.0"), ids=str)
-async def test_new_members_join_an_old_one_which_is_upgraded_and_downgraded(
-    tmp_path: Path, release: Release
-) -> None:
+async def test_new_members_join_an_old_one_which_is_then_upgraded(tmp_path: Path, release: Release) -> None:
     first, second, third = (f"127.0.0.1:{port}" for port in free_ports(3))
     # The old program has no version. Release 0.5.0 ignores those of commands.
     versions = {"version": 1, "command_version": lambda _: int(release.version == "0.5.0")}
@@ -97,7 +113,57 @@ async def test_new_members_join_an_old_one_which_is_upgraded_and_downgraded(
         assert not upgraded.status().mismatched and not node.status().mismatched
         await upgraded.stop()
         async with released_member(release, tmp_path, first) as call:
-            assert await call("propose", ["downgraded", 1], timeout_s=60) == 5
+            assert await call("read_barrier") == "FormatTooNew"
+
+
+async def test_refused_commands_are_rolled_back_once_the_last_member_is_upgraded(tmp_path: Path) -> None:
+    release, addresses = since("0.12.0")[0], [f"127.0.0.1:{port}" for port in free_ports(3)]
+    nodes, machines, kept = {}, {}, {"initial": 0}
+    async with AsyncExitStack() as stack:
+
+        async def upgrade(node_id: int) -> None:
+            members, path = raft.members_at(*addresses), str(tmp_path / str(node_id))
+            machines[node_id] = raft.JsonMachine(apply, {"initial": 0})
+            config = raft.NodeConfig(data_dir=path, node_id=node_id, members=members)
+            nodes[node_id] = await raft.Node.start(config, machines[node_id])
+            stack.push_async_callback(nodes[node_id].stop)
+
+        async def refuse(node_id: int, key: str, *, is_kept: bool = True) -> None:
+            await nodes[node_id].read_barrier(timeout_s=60)
+            with pytest.raises(raft.Refused):
+                await nodes[node_id].propose([key, "refuse"], timeout_s=60)
+            kept.update({key: "refuse"} if is_kept else {})
+            for other, node in nodes.items():
+                await node.read_barrier(timeout_s=60)
+                assert machines[other].state == kept
+
+        async with released_member(release, tmp_path, *addresses, node_id=3) as call:
+            async with released_member(release, tmp_path, *addresses, node_id=1):
+                async with released_member(release, tmp_path, *addresses, node_id=2):
+                    assert await call("propose", ["all old", "refuse"], timeout_s=60) == "Refused"
+                kept["all old"] = "refuse"
+                await upgrade(2)
+                await refuse(2, "one new")
+            (tmp_path / "1/state/state.json").unlink()  # so it replays the old log
+            await upgrade(1)
+            await refuse(1, "two new")
+            assert await call("read_barrier", timeout_s=60) == kept
+        await nodes[1].stop()
+        await upgrade(1)
+        await refuse(1, "the old one is down")
+        async with released_member(release, tmp_path, *addresses, node_id=3) as call:
+            assert await call("read_barrier", timeout_s=60) == kept
+        await upgrade(3)
+        await refuse(3, "all new", is_kept=False)
+        await nodes.pop(3).stop()
+        (tmp_path / "3/state/state.json").unlink()
+        async with released_member(release, tmp_path, *addresses, node_id=3) as call:
+            assert await call("read_barrier", timeout_s=60) == "UpgradeRequired"
+        await upgrade(3)
+        await refuse(2, "again", is_kept=False)
+    replayed = raft.JsonMachine(apply, {"initial": 0})
+    raft.replay_log(raft.inspect_directory(str(tmp_path / "1")), replayed)
+    assert replayed.state == kept
 
 
 async def test_a_directory_that_an_integer_key_has_stopped_opens(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from raft.json_machine.digest_history import DigestHistory
 from raft.json_machine.machine import replica_of
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.votes import Vote, copy_unanimous, reconcile
+from raft.runtime.membership.joining import catch_up, membership_barrier
 from tests.raft.runtime.job_cluster import Jobs, new, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.raft.cluster import until, url
@@ -131,14 +132,17 @@ def test_the_advice_for_a_program_that_reads_the_clock_works(tmp_path: Path, com
         assert cluster.machines[4].is_lost
 
         trusted.touch()
-        await cluster.write(2, "add", "mow")
-        assert [job for job, _ in await cluster.read(4)] == ["fire", "mow"]
-        await leader.promote_member(4)
+        await cluster.nodes[2].propose(["add", "mow"])
+        await until(lambda: len(cluster.machines[4].state) == 2, "it has got the state")
+        assert [job for job, _ in await cluster.read(1)] == ["fire", "mow"]
+        await catch_up(cluster.nodes[4], is_learner=False, due_s=asyncio.get_running_loop().time() + 30)
+        with pytest.raises(raft.StateDiverged, match="not deterministic"):
+            await cluster.read(2)
 
         for node_id in (4, 2, 1):
             await cluster.restart(node_id, unstamped, version=2)
         await cluster.problem(1)
-        await cluster.write(1, "add", "wash")
+        await cluster.nodes[1].propose(["add", "wash"], timeout_s=30)
         await until(lambda: not any(n.status().state_problem for n in cluster.nodes.values()), "all agree")
         await cluster.add_learner(5, unstamped, version=2)
         assert await cluster.read(5) == [["fire", 0], ["mow", 0], ["wash", 0]] and not trusted.exists()
@@ -180,10 +184,10 @@ def test_a_copy_overrules_neither_by_its_digest_nor_by_its_outcomes(tmp_path: Pa
         for node_id in (1, 3, 2):
             await cluster.restart(node_id, old, version=version)
         await until(lambda: cluster.nodes[2].status().mismatched == {1, 3}, "digests are compared")
-        assert await cluster.read(2) == ["fire"]
-        await cluster.write(1, "first", "mow")
-        with pytest.raises(raft.StateDiverged, match="so it is kept"):
+        with pytest.raises(raft.StateDiverged, match="no majority of independent states confirms it"):
             await cluster.read(2)
+        await cluster.write(1, "first", "mow")
+        await until(lambda: "so it is kept" in cluster.nodes[2].status().state_problem, "it tells")
         assert cluster.machines[2].state == ["fire"] and not cluster.machines[2].is_lost
 
     VirtualJobs(tmp_path, version=version).run(scenario)
@@ -198,10 +202,10 @@ async def test_a_learner_that_is_promoted_is_still_a_copy(cluster: Growing) -> N
     await until(lambda: not cluster.machines[4].is_lost, "it has a state")
     cluster.drops = lambda _: False
     await cluster.nodes[1].remove_member(3)
-    await cluster.read(4)
+    await membership_barrier(cluster.nodes[4], 30)
     await cluster.nodes[1].promote_member(4)
     await until(lambda: "member 1, 4" in cluster.nodes[2].status().state_problem, "it tells")
-    assert await cluster.read(2) == ["fire"]
+    assert cluster.machines[2].state == ["fire"] and not cluster.machines[2].is_lost
 
 
 @slow

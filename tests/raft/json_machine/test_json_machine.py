@@ -16,7 +16,7 @@ from uuid import UUID
 import pytest
 
 from raft import Command, JsonMachine, Refused, StateMachineError
-from raft.json_machine.replica import KEPT_BYTES_MAX
+from raft.json_machine.replica import KEPT_BYTES_MAX, ROLLBACKS_PER_FLUSH_MAX
 from raft.runtime.json_commands import COMMAND_DEPTH_MAX, encode_command
 from raft.storage.errors import FormatTooNew
 from raft.testing import Result, check
@@ -131,7 +131,7 @@ def test_a_damaged_file_counts_as_none(tmp_path: Path) -> None:
         file.write_bytes(damaged)
         again = machine_in(tmp_path)
         assert (again.applied_index, again.state) == (0, {"a": 10}), damaged
-    file.write_bytes(whole.replace(b'"format": 1', b'"format": 3'))
+    file.write_bytes(whole.replace(b'"format": 1', b'"format": 4'))
     with pytest.raises(FormatTooNew):
         machine_in(tmp_path)
 
@@ -241,14 +241,37 @@ def test_endless_recursion_is_a_failure_like_any_other(tmp_path: Path) -> None:
     assert type(apply(machine, [])[0]) is RecursionError and machine.state == {"a": 10}
 
 
-def test_a_refusal_needs_no_rollback(tmp_path: Path) -> None:
-    def refuse(state: dict, command: list) -> None:
-        raise Refused(command[0])
+@pytest.mark.parametrize("is_raised", [True, False])
+def test_a_refused_command_changes_nothing(tmp_path: Path, is_raised: bool) -> None:
+    def take(stock: dict, items: list) -> object:
+        for item in items:
+            if item not in stock:
+                if is_raised:
+                    raise Refused(item)
+                return Refused(item)
+            stock[item] -= 1
+        return None
 
-    machine = machine_in(tmp_path, refuse)
-    state = machine.state
-    assert type(apply(machine, ["no"])[0]) is Refused and machine.state is state
-    assert type(apply(machine, [])[0]) is IndexError and machine.state == state
+    machine = machine_in(tmp_path, take)
+    _, refusal, _ = apply(machine, ["a"], ["a", "b"], ["a"])
+    assert type(refusal) is Refused and machine.state == {"a": 8}
+
+
+def test_many_refusals_call_for_a_flush(tmp_path: Path) -> None:
+    machine = machine_in(tmp_path, lambda *_: Refused())
+    apply(machine, *[[]] * ROLLBACKS_PER_FLUSH_MAX)
+    assert machine.flush_wanted() and machine.flush() and not machine.flush_wanted()
+
+
+def test_refusals_do_not_replay_the_same_commands_for_ever(tmp_path: Path) -> None:
+    calls = []
+
+    def refuse(_: dict, command: list) -> object:
+        calls.append(command)
+        return Refused() if command == ["no"] else None
+
+    apply(machine_in(tmp_path, refuse, {"a": "x" * 10_000}), *[["yes"]] * 20, *[["no"]] * 20)
+    assert calls.count(["yes"]) <= 3 * 20
 
 
 @pytest.mark.parametrize(

@@ -212,30 +212,48 @@ async def test_an_operator_can_keep_a_diverged_state(cluster: Jobs) -> None:
     for name in ("rebuild.json", "failures.json"):
         (cluster.directory / "n3/state" / name).unlink()
     await cluster.restart(3, old, version=1)
+    (cluster.directory / "n3/state/trusted").touch()
+    cluster.drops = lambda message: isinstance(message, StateReport) and message.next_digest_index > 0
     assert "wash" in await cluster.read(3) and not cluster.nodes[3].stats.snapshots_installed
 
 
-@pytest.mark.parametrize(("size", "version"), [(3, None), (3, 1), (2, 1)])
-def test_a_digest_mismatch_stops_only_a_versioned_member_and_only_by_a_majority(
+@pytest.mark.parametrize("version", [None, 1])
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_member_whose_digest_differs_serves_no_read(
     tmp_path: Path, size: int, version: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(cluster: Jobs) -> None:
         right = cluster.nodes[2]
         await cluster.write(1, "add", "mow")
         cluster.machines[1].state.append("stray")
-        await until(lambda: right.status().mismatched == {1}, "the mismatch is shown")
-        if version is None or size == 2:
-            await until(lambda: 2 in cluster.nodes[1].status().mismatched, "it knows too")
-            assert await cluster.read(1) == ["mow", "stray"]
+        await until(lambda: cluster.nodes[1].status().mismatched, "it knows")
+        for node_id in (1, 2) if size == 2 else (1,):
+            with pytest.raises(raft.StateDiverged):
+                await cluster.read(node_id)
+        if size == 2:
+            await cluster.stop(1)
+            (tmp_path / "n1/state/state.json").unlink()
         else:
-            assert "its digest" in await cluster.problem(1)
+            assert "its digest" in await cluster.problem(1) and await cluster.read(2) == ["mow"]
             await until(lambda: right.leader in (2, 3), "it has handed over")
-            await cluster.restart(1, old, version=version)
-            assert await cluster.read(1) == ["mow"]
-            await until(lambda: not right.status().mismatched, "the mismatch is gone")
-        assert "do not match" in caplog.text and await cluster.read(2) == ["mow"]
+        await cluster.restart(1, old, version=version)
+        await until(lambda: not right.status().mismatched, "the mismatch is gone")
+        await compared(cluster)
+        assert "do not match" in caplog.text and await cluster.read(1) == await cluster.read(2) == ["mow"]
 
     VirtualJobs(tmp_path, size=size, version=version).run(scenario)
+
+
+@VirtualJobs.scenario()
+async def test_a_minority_that_keeps_its_state_stops_no_reads_of_the_others(cluster: Jobs) -> None:
+    cluster.nodes[3]._components.state_check._diverge = lambda *_, **__: None  # like release 0.12.0
+    await cluster.write(1, "add", "mow")
+    cluster.machines[3].state.append("stray")
+    await compared(cluster)
+    assert await cluster.read(1) == ["mow"]
+    await cluster.stop(2)
+    await cluster.problem(1)
+    assert await cluster.read(1) == ["mow"]
 
 
 def test_a_constant_in_the_state_is_no_mismatch_after_a_restart(tmp_path: Path) -> None:

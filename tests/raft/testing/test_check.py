@@ -386,7 +386,7 @@ def test_data_and_index_must_be_committed_together() -> None:
     ("error", "report"),
     [
         (NameError, partial(pytest.raises, CheckFailed, match="names_are_defined")),
-        (raft.Refused, partial(pytest.raises, CheckFailed, match="refusal_changes_nothing")),
+        (raft.Refused, partial(pytest.warns, UserWarning, match="every command ended with Refused")),
         (KeyError, partial(pytest.warns, UserWarning, match="every command ended with KeyError")),
     ],
 )

@@ -122,6 +122,7 @@ MESSAGES = st.one_of(
         is_outdated=st.booleans(),
         is_copy=st.booleans(),
         matched=st.tuples(IDS),
+        knows_switch=st.booleans(),
     ),
     st.builds(m.TimeoutNow, **ENVELOPE),
     st.builds(

@@ -1,0 +1,57 @@
+"""When a cluster begins to roll back the commands that it refuses (ADR 0041).
+
+Releases up to 0.12.0 keep what a refused command has changed. So that their logs replay as they did, and
+their members agree with later ones, a cluster does the same until its log has the entry SWITCH. That is
+proposed once all members report that they know it, and before the next command. A learner that has never
+run delays nobody.
+
+A member of those releases that comes later cannot differ: it stops at that entry, and reads no later image.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raft.common.origin import SWITCH
+from raft.core.errors import ProposalDropped
+from raft.core.ready import Role
+from raft.core.types import NodeId, Term
+from raft.runtime.components import Components
+
+
+class Switch:
+    """Proposes the entry SWITCH. Any number of members may do so, since only the first entry counts."""
+
+    def __init__(self, components: Components, *, is_founder: bool) -> None:
+        """`is_founder`: this process begins a new cluster, in which a silent member delays nobody."""
+        self._parts = components.parts
+        self._wait_ticks = components.config.election_timeout_ticks
+        self._is_founder = is_founder
+        self._knows: dict[NodeId, bool] = {}
+        """What each member has last reported. It is remembered while the member is down."""
+        self._awaited_ticks: dict[NodeId, int] = {}
+        """When this member first missed another one's report."""
+        self._appended_term: Term = 0
+
+    def record(self, node_id: NodeId, knows_switch: bool) -> None:
+        self._knows[node_id] = knows_switch
+
+    def propose(self, ticks: int) -> bool:
+        """Propose the entry if all members know it. Return False while commands must wait for a report."""
+        parts, core = self._parts, self._parts.core.view
+        if self._appended_term == core.term or not core.leader:
+            return True
+        members, connected = parts.members.effective, parts.transport.connected()
+        if parts.transport.stats.legacy_peers or not all(self._knows.get(i, True) for i in members):
+            return True
+        started = {i for i, m in members.items() if not m.is_learner or m.incarnation or i in connected}
+        silent = started - self._knows.keys() - {core.node_id}
+        since_ticks = [self._awaited_ticks.setdefault(node_id, ticks) for node_id in silent]
+        if silent and ticks <= max(since_ticks) + self._wait_ticks:
+            return False
+        if not silent or (self._is_founder and not silent & connected):
+            with suppress(ProposalDropped):  # the commands behind it are dropped for the same reason
+                parts.core.propose([SWITCH])
+                if core.role is Role.LEADER:
+                    self._appended_term = core.term
+        return True
