@@ -69,7 +69,7 @@ from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
 from ._protocol.refusals import BEFORE_RESTORE, Refusal, attempt_refusal, reuse_refusal
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
-from .databases.base import SEND_WARNINGS
+from .databases.base import SEND_WARNINGS, followed_by
 from .databases.errors import RowExists
 from .errors import Refused
 from .tables.creation import create, may_be_missing
@@ -370,14 +370,13 @@ class Barrier:
         """Internal: return whether `begin` would succeed, and leave no row."""
         await database.limit_lock_waits()
         await database.set_savepoint()
-        try:
-            await self.begin(database)
-        except Exception as error:
-            if not isinstance(error, RowExists) and not may_be_missing(database, error):
-                raise
-            return False
-        finally:
-            await database.roll_back_to_savepoint()
+        async with followed_by(database.roll_back_to_savepoint):
+            try:
+                await self.begin(database)
+            except Exception as error:
+                if not isinstance(error, RowExists) and not may_be_missing(database, error):
+                    raise
+                return False
         return True
 
     async def end_without_reading(self, database: Database) -> None:
@@ -428,6 +427,7 @@ class Barrier:
             self.expects_first_call = False
             await database.limit_lock_waits()
             return await self._run_and_record(database, work, returns)
+        await database.limit_table_waits()
         try:
             rows = await self._rows(database)
         except IdReused as error:

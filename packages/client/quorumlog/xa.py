@@ -45,6 +45,7 @@ from ._protocol.answers import LOST_BRANCH
 from ._protocol.refusals import WORK_STANDS
 from .barrier import Barrier, Json, conflict, parameter
 from .databases import Database, Source, Work, open_database, transact
+from .databases.base import followed_by
 from .databases.prepared import Prepared, prepared
 from .databases.replication import commit_and_check
 from .errors import Refused, Rejected, RolledBack
@@ -103,7 +104,8 @@ class Branch:
                 database.check_preparable()
                 failure = await commit_and_check(database, work.prepare)
             except BaseException:
-                await work.abort()
+                with suppress(Exception):  # a lost connection must not hide the first error
+                    await work.abort()
                 raise
             if failure is not None:  # the branch is registered, so the coordinator resolves it
                 raise failure
@@ -117,6 +119,7 @@ class Branch:
             database.check_preparable()
             await work.check_writable()
             self._avoids_reads = await work.tracks_reads()
+            await database.limit_table_waits()
             is_new = self._avoids_reads and await self._barrier.can_begin(database)
             registration = self._ids | {"url": self._decision_url}
             if not is_new and (row := await self._barrier.find(database, "action")):
@@ -137,7 +140,8 @@ class Branch:
             await work.begin()
             return work
         except BaseException:
-            await database.rollback()
+            with suppress(Exception):
+                await database.rollback()
             raise
 
     async def _decide(self, database: Database) -> None:
@@ -145,14 +149,16 @@ class Branch:
         nothing to commit, ReadOnly and NotReplicated."""
         await database.begin()
         try:
-            work = prepared(database, self._name)
-            await work.check_writable()
-            self._avoids_reads = await work.tracks_reads()
-            found = await work.find()
-            # At SERIALIZABLE, MySQL would wait for the lock that the prepared branch has on this row.
-            row = None if found else await self._barrier.find(database, "action")
+            async with followed_by(database.rollback):
+                work = prepared(database, self._name)
+                await work.check_writable()
+                self._avoids_reads = await work.tracks_reads()
+                row = None
+                # At SERIALIZABLE, MySQL would wait for the lock that the prepared branch has on this row.
+                if not (found := await work.find()):
+                    await database.limit_table_waits()
+                    row = await self._barrier.find(database, "action")
         finally:
-            await database.rollback()
             database.close()
         if found:
             await work.end(self._op, found)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -188,6 +189,41 @@ async def test_variables_of_a_mysql_session(way: Way) -> None:
     source = way.source("SET @price = 30", "SELECT * FROM wallet")
     await way.call(source, "UPDATE wallet SET euros = euros - @price", way.conflict_once())
     assert way.euros() == 70
+
+
+@pytest.mark.slow
+@ways("mariadb", "mysql", drivers="pymysql", layers="alone engine")
+@pytest.mark.parametrize("table", ["wallet", "dtm_barrier"])
+async def test_a_wait_for_a_metadata_lock_ends(way: Way, table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.databases.base.LOCK_TIMEOUT_S", 1)
+    with closing(way.connect()) as migration:
+        execute(migration, f"LOCK TABLES {table} WRITE")
+        with pytest.raises(Exception, match="Lock wait timeout"):
+            await way.call(way.source(read_timeout=30), TAKE)
+
+
+@ways("postgres", "mariadb", drivers="psycopg psycopg-async psycopg2 asyncpg pymysql mysqlclient aiomysql")
+async def test_the_error_that_ends_a_connection_is_raised_and_not_that_of_the_rollback(way: Way) -> None:
+    kill = "SELECT pg_terminate_backend(pg_backend_pid())" if way.is_postgres else "KILL CONNECTION_ID()"
+    first = []
+
+    def work(handle: Any) -> None:
+        try:
+            execute(handle, kill)
+        except Exception as error:
+            first.append(error)
+            raise
+
+    async def work_async(handle: Any) -> None:
+        try:
+            await execute(handle, kill)
+        except Exception as error:
+            first.append(error)
+            raise
+
+    with pytest.raises(Exception) as raised:
+        await way.call(way.source(), work_async if way.driver.is_async else work)
+    assert [raised.value] == first
 
 
 @ways("postgres", "mariadb", "mysql", drivers="psycopg asyncpg pymysql mysqlclient aiomysql")

@@ -14,7 +14,7 @@ from functools import partial
 import pytest
 
 from quorumlog import Barrier, Run, Workflows, create_table, forget, outbox, reservations, tables
-from quorumlog.tables import UnusableTable, creation
+from quorumlog.tables import UnusableTable
 from quorumlog.tables.definitions import OUTBOX
 from tests.docs.pages import Page
 from tests.library.databases import sites
@@ -134,7 +134,7 @@ def test_it_does_not_wait_for_open_transactions(site, driver, caplog):
 
 @on("postgresql", "mariadb", "mysql")
 def test_a_missing_index_is_not_worth_a_long_wait(site, caplog, monkeypatch):
-    monkeypatch.setattr(creation, "LOCK_TIMEOUT_S", 0)
+    monkeypatch.setattr("quorumlog.databases.base.LOCK_TIMEOUT_S", 0)
     site.migrate()
     drop_index(site)
     options = {} if site.is_mysql else {"options": "-clock_timeout=1"}

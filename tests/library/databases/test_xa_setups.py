@@ -231,12 +231,13 @@ CALLERS = ("mysql pymysql", "mysql mysqlclient", "mysql connector", "mysql engin
 
 
 @shops("pymysql", "mariadb engine", "mariadb django", *CALLERS)
-@pytest.mark.parametrize("lock_wait_s", [50, 7])
-async def test_the_callers_session_stays_as_it_was(shop: Shop, lock_wait_s: int) -> None:
+@pytest.mark.parametrize("variable", ["wait_timeout", "innodb_lock_wait_timeout", "lock_wait_timeout"])
+async def test_the_callers_session_stays_as_it_was(shop: Shop, variable: str) -> None:
     def serve(source: Any) -> None:
         with _callers_connection(source) as (connection, run):
-            run(f"SET @tenant = 7, innodb_lock_wait_timeout = {lock_wait_s}")
-            state = "SELECT CONNECTION_ID(), @tenant, @@innodb_lock_wait_timeout, @@autocommit"
+            run(f"SET @tenant = 7, {variable} = 700")
+            timeouts = "@@innodb_lock_wait_timeout, @@lock_wait_timeout"
+            state = f"SELECT CONNECTION_ID(), @tenant, {timeouts}, @@autocommit"
             before = run(state)
             with pytest.raises(Refused), xa_branch(connection, query_of("action")) as handle:
                 shop.work(sql(TAKE), refuse)(handle)

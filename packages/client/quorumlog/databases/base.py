@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from . import drivers, semi_sync, text
@@ -25,8 +25,8 @@ LOCK_TIMEOUT_S: Final = 5
 """How long a statement waits for a lock. Two distributed transactions can deadlock across databases, where no
 database detects it. And a service whose threads all wait could not receive the decisions that free them."""
 
-_MYSQL_LOCK_TIMEOUT_S: Final = 50
-"""MySQL's default."""
+_MYSQL_LOCK_TIMEOUTS_S: Final = {"innodb_lock_wait_timeout": (50,), "lock_wait_timeout": (31_536_000, 86_400)}
+"""The variables for row locks and for metadata locks, each with its defaults in MySQL and MariaDB."""
 
 _STATEMENT_TIMEOUT_S: Final = (
     "NULLIF(EXTRACT(EPOCH FROM CAST(current_setting('statement_timeout') AS interval)), 0)"
@@ -77,7 +77,8 @@ class Database(ABC):
     """On MySQL, `semi_sync.ROLE` as of the first `ask_primary`; None before that."""
     deadline_s: float | None = None
     """How long the caller lets a transaction take, if a wait for a lock must end well before that."""
-    _has_limited_lock_waits: bool = False
+    _replaced_timeouts_s: Mapping[str, int] = {}
+    """The variables of MySQL that `limit_lock_waits` has set, with their former values."""
 
     @property
     @abstractmethod
@@ -100,8 +101,8 @@ class Database(ABC):
     async def limit_lock_waits(self) -> None:
         """Limit lock waits to LOCK_TIMEOUT_S, unless the service has set its own limit.
 
-        By default, PostgreSQL waits forever, and MySQL for 50 seconds. A transaction calls this before it
-        writes, so the same statement evaluates SEND_WARNINGS.
+        By default, PostgreSQL waits forever, and MySQL 50 seconds for a row and a year for a table. A
+        transaction calls this before it writes, so the same statement evaluates SEND_WARNINGS.
         """
         wait_s = LOCK_TIMEOUT_S if self.deadline_s is None else min(LOCK_TIMEOUT_S, self.deadline_s / 3)
         if self.is_postgres:  # where a statement may wait twice: for its turn, and then for the row
@@ -112,11 +113,24 @@ class Database(ABC):
                 "SELECT CASE WHEN current_setting('lock_timeout') = '0'"
                 f" THEN set_config('lock_timeout', {limit}, true) END, {SEND_WARNINGS} AS level"
             )
-        elif self.is_mysql and not self._has_limited_lock_waits:  # MySQL has no SET LOCAL
-            limit_s = await self.ask_primary("@@SESSION.innodb_lock_wait_timeout")
-            if limit_s == _MYSQL_LOCK_TIMEOUT_S:
-                self._has_limited_lock_waits = True
-                await self.execute(f"SET SESSION innodb_lock_wait_timeout = {max(int(wait_s), 1)}")
+        elif self.is_mysql and not self._replaced_timeouts_s:  # MySQL has no SET LOCAL
+            variables = ", ".join(f"@@SESSION.{name}" for name in _MYSQL_LOCK_TIMEOUTS_S)
+            values = map(int, (await self.ask_primary(f"CONCAT_WS(' ', {variables})")).split())
+            self._replaced_timeouts_s = {
+                name: value
+                for (name, defaults), value in zip(_MYSQL_LOCK_TIMEOUTS_S.items(), values, strict=True)
+                if value in defaults
+            }
+            await self._set_session(dict.fromkeys(self._replaced_timeouts_s, max(int(wait_s), 1)))
+
+    async def limit_table_waits(self) -> None:
+        """Call `limit_lock_waits` before a read on MySQL, where it would queue behind an ALTER TABLE."""
+        if self.is_mysql:
+            await self.limit_lock_waits()
+
+    async def _set_session(self, variables: Mapping[str, int]) -> None:
+        if settings := ", ".join(f"{name} = {value}" for name, value in variables.items()):
+            await self.execute(f"SET SESSION {settings}")
 
     async def is_serializable(self) -> bool:
         """Return whether the isolation level is SERIALIZABLE, on PostgreSQL or MySQL."""
@@ -128,10 +142,10 @@ class Database(ABC):
 
     async def release(self) -> None:
         """Restore the connection's settings, before it returns to its owner."""
-        if self._has_limited_lock_waits:
-            self._has_limited_lock_waits = False
+        if replaced := self._replaced_timeouts_s:
+            self._replaced_timeouts_s = {}
             with suppress(Exception):  # then the connection is lost, which must not hide the work's outcome
-                await self.execute(f"SET SESSION innodb_lock_wait_timeout = {_MYSQL_LOCK_TIMEOUT_S}")
+                await self._set_session(replaced)
 
     @abstractmethod
     async def join(self) -> None:
@@ -265,6 +279,18 @@ class Database(ABC):
         raise WrongUse(
             f"{name} is not asynchronous: define the work with `def`, or use an asynchronous driver"
         )
+
+
+@asynccontextmanager
+async def followed_by(cleanup: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+    """Run `cleanup` after a block. If both fail, as on a lost connection, raise the block's error."""
+    try:
+        yield
+    except BaseException:
+        with suppress(Exception):
+            await cleanup()
+        raise
+    await cleanup()
 
 
 def run_after_commit(what: str, callback: Callable[[], object]) -> None:

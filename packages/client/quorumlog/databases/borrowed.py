@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-from .base import Database
+from .base import Database, followed_by
 from .drivers import has_failed
 from .errors import WrongUse
 from .settings import Settings
@@ -55,10 +55,9 @@ class Borrowed(Database):
         await self.rollback()
         await self.begin()
         try:
-            async with self._autocommit():
+            async with followed_by(self.rollback), self._autocommit():
                 yield
         finally:
-            await self.rollback()
             self.close()
 
     async def session_role(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from .._protocol.backoff import backoff_s
@@ -57,8 +58,11 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
                 else:
                     await database.commit()
             except BaseException as error:
-                await database.rollback()
-                if attempts == ATTEMPTS_MAX or not is_conflict(database, error):
+                is_rolled_back = False
+                with suppress(Exception):  # then the connection is lost, and only the first error says why
+                    await database.rollback()
+                    is_rolled_back = True
+                if not is_rolled_back or attempts == ATTEMPTS_MAX or not is_conflict(database, error):
                     raise
             else:
                 if failure is not None:

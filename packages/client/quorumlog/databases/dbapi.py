@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from . import mysql_writes
-from .base import Values, bind
+from .base import Values, bind, followed_by
 from .borrowed import Borrowed
 from .drivers import (
     check_encodable,
@@ -154,10 +154,8 @@ class DbApi(Borrowed):
     async def _autocommit(self) -> AsyncIterator[None]:
         await self._commit()
         await completed(set_autocommit(self._driver_connection, True))
-        try:
+        async with followed_by(lambda: completed(set_autocommit(self._driver_connection, False))):
             yield
-        finally:
-            await completed(set_autocommit(self._driver_connection, False))
 
     def _open_cursor(self) -> Any:
         if self.handle is None:

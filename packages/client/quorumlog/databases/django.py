@@ -72,7 +72,8 @@ class Django(Database):
             self.close()
             self.handle = connection.cursor()
         except BaseException:
-            await self.rollback()
+            with suppress(Exception):  # a lost connection must not hide the first error
+                await self.rollback()
             raise
 
     async def restart(self) -> None:

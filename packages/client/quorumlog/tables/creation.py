@@ -14,7 +14,6 @@ from functools import partial
 from typing import Final
 
 from ..databases import Database, Source, transact, use
-from ..databases.base import LOCK_TIMEOUT_S
 from .catalog import Existing, describe
 from .definitions import BARRIER, Table
 
@@ -138,15 +137,8 @@ async def _attempt(database: Database, statements: list[str]) -> Exception | Non
 async def _run(statements: list[str], database: Database) -> None:
     """Run DDL statements with a lock timeout: while they wait for a table, its writers wait behind them."""
     await database.limit_lock_waits()
-    if database.is_mysql:  # whose DDL has a timeout of its own
-        [(before,)] = await database.select("SELECT @@SESSION.lock_wait_timeout")
-        await database.execute(f"SET SESSION lock_wait_timeout = {min(before, LOCK_TIMEOUT_S)}")
-    try:
-        for statement in statements:
-            await database.execute(statement)
-    finally:
-        if database.is_mysql:
-            await database.execute(f"SET SESSION lock_wait_timeout = {before}")
+    for statement in statements:
+        await database.execute(statement)
 
 
 def _dialect(database: Database) -> str:

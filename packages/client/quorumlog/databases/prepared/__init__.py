@@ -10,7 +10,7 @@ is checked before it is prepared.
 
 from __future__ import annotations
 
-from ..base import Database
+from ..base import Database, followed_by
 from .base import InDoubt, NotPrepared, Prepared, ReadOnly, Unsupported
 from .mysql import OnMysql
 from .postgres import OnPostgres
@@ -27,9 +27,9 @@ async def list_prepared(database: Database) -> list[InDoubt]:
     """Return all prepared transactions of a database. Raises Unsupported."""
     await database.begin()
     try:
-        return await _kind(database).list(database)
+        async with followed_by(database.rollback):
+            return await _kind(database).list(database)
     finally:
-        await database.rollback()
         database.close()
 
 
