@@ -13,6 +13,7 @@ from raft.core.messages import StateReport
 from raft.json_machine.comparison import Comparison
 from raft.json_machine.machine import replica_of
 from raft.json_machine.switch import Switch
+from raft.runtime.proposals.order import CallOrder
 from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.raft.cluster import until
 from tests.support.virtual_loop import run_virtually
@@ -52,6 +53,23 @@ def test_the_first_commands_of_a_new_cluster_are_rolled_back(tmp_path: Path, siz
             await cluster.stop(node_id)
 
     run_virtually(scenario())
+
+
+def test_commands_that_are_held_back_propose_no_switch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member would otherwise propose one in each turn, and each would cause another turn."""
+    calls = []
+
+    async def scenario(cluster: VirtualJobs) -> None:
+        await cluster.read(2)
+        monkeypatch.setattr(CallOrder, "must_wait", lambda *_: True)
+        cluster.nodes[2]._driver.proposals.before_feed = lambda: calls.append("fed") or True
+        with pytest.raises(raft.ProposalDropped):
+            await cluster.nodes[2].propose(["held"], timeout_s=0.2)
+
+    refusing(tmp_path).run(scenario)
+    assert not calls
 
 
 def test_a_write_that_the_leader_acknowledges_alone_follows_the_switch(
