@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import raft
-from raft.core.messages import StateReport
+from raft.core.messages import RequestVote, StateReport
 from raft.json_machine.comparison import Comparison
 from raft.json_machine.machine import replica_of
 from raft.json_machine.switch import Switch
@@ -39,7 +39,9 @@ async def refuse(cluster: VirtualJobs, node_id: int, job: object) -> None:
 def test_the_first_commands_of_a_new_cluster_are_rolled_back(tmp_path: Path, size: int, running: int) -> None:
     async def scenario() -> None:
         cluster, node_ids = refusing(tmp_path, size=size), range(1, running + 1)
-        cluster.drops = lambda message: isinstance(message, StateReport) and message.sender > running
+        cluster.drops = lambda message: (
+            isinstance(message, StateReport | RequestVote) and message.sender > running
+        )
         await asyncio.gather(*map(cluster.start, cluster.members))
         if running < size:
             await cluster.leader()
