@@ -91,7 +91,8 @@ def plain_loop() -> None:
 ROLES: dict[str, Callable[[], None]] = {
     "relay": relay,
     "function": function,
-    "sharing": partial(function, share_transactions=True),
+    "concurrency 8": partial(function, concurrency=8),
+    "sharing": partial(function, concurrency=8, share_transactions=True),
     "url": lambda: asyncio.run(url()),
     "plain loop": plain_loop,
 }

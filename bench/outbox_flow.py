@@ -11,8 +11,9 @@ then the shop's compensation is called. Each process has the default settings, a
 case       what is measured                                        as a ratio to
 ---------  ------------------------------------------------------  -------------------------------------------
 consumer   orders paid or cancelled per second, out of the topic:  the guide's plain loop
-           by a function, by default and with sharing; by release
-           0.11.0; by a URL; by DBOS, in order and unordered
+           by a function, by default, with a concurrency of 8, and
+           with that and sharing; by release 0.11.0; by a URL; by
+           DBOS, in order and unordered
 mysql      the same for a function on MySQL, through SQLAlchemy    the guide's plain loop
 relay      orders sent per second, out of the shop's table         release 0.11.0
 latency    the median time from the shop's commit to the payment,  release 0.11.0
@@ -241,9 +242,9 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
     rows: dict[str, tuple[list[str], Callable[..., Any]]] = {}
     for keys in (KEYS, 1):
         load, suffix = {"messages": arguments.messages, "keys": keys}, f"keys: {keys}, per s"
-        consumers = ["plain loop", "function", "sharing", RELEASE.version, "url", *dbos]
+        consumers = ["plain loop", "function", "concurrency 8", "sharing", RELEASE.version, "url", *dbos]
         rows[f"consumer, {suffix}"] = consumers, partial(_consumer, **load)
-        rows[f"mysql, {suffix}"] = ["plain loop", "function"], partial(_consumer, **load)
+        rows[f"mysql, {suffix}"] = ["plain loop", "function", "concurrency 8"], partial(_consumer, **load)
         rows[f"relay, {suffix}"] = [RELEASE.version, "relay"], partial(_relay, **load)
     rows["latency, ms"] = [RELEASE.version, "function", "sharing"], _latency
     figures: dict[str, dict[str, list[float]]] = {}

@@ -71,7 +71,7 @@ from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
 from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
 from .databases.base import SEND_WARNINGS, followed_by
 from .databases.errors import RowExists
-from .errors import Refused
+from .errors import InvalidPayload, Refused
 from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
 from .values import UNKNOWN, NotStorable, from_stored, result_type, to_json, to_stored
@@ -517,7 +517,7 @@ class Barrier:
         try:
             answer = await database.do(work)
         except Refused as refusal:
-            if not self._may_refuse:
+            if not self._may_refuse or (self._trans_type == "msg" and isinstance(refusal, InvalidPayload)):
                 raise
             await database.roll_back_to_savepoint()
             # Any refusal must be storable. In JSON, a character takes up to twelve bytes.

@@ -1,6 +1,7 @@
 """A `Consumer` takes over the table of an earlier release, and shares it with that release's processes.
 
 Release 0.10.0 has only consumers with a URL. Release 0.11.0 calls a function, always in batches.
+Release 0.12.0 stores no partitions.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Refused, aiohttp_participant
-from quorumlog.outbox.relay.fairness import FairQueue
+from quorumlog.outbox.relay.partitions import Partitions
 from tests.library.outbox.account import Account
 from tests.library.outbox.kafka_broker import mock
 from tests.support.outbox_producer import Producer, connect_fast, until
@@ -198,7 +199,7 @@ async def test_an_old_relay_cancels_no_good_order(
 ) -> None:
     await send(mock, tmp_path, {"ann": [[1, "pay"], [2, "refuse"], [3, "pay"]]})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(FairQueue, "take", lambda _: [])  # it only stores
+        patch.setattr(Partitions, "ready", lambda _: [])  # it only stores
         async with new_consumer(account, mock, form, failures_max=1):
             await until(lambda: len(account.states()) == 3)
     async with old("relay"):
@@ -254,3 +255,43 @@ async def test_the_table_of_a_function_that_crashed_after_a_batch_is_finished(
     assert by_key(account.paid()) == by_key(number for number in sent if number % 7)
     assert sorted(account.reversals) == sent[::7]
     assert len(account.paid()) > paid_by_the_release()
+
+
+@pytest.mark.parametrize("source", ["0.12.0"], indirect=True)
+async def test_rows_that_are_ordered_only_by_key_keep_their_order_through_a_rolling_deploy(
+    account: Account, mock: MockKafka, old: Any, tmp_path: Path
+) -> None:
+    async def send_more(special: dict[int, str]) -> None:
+        sent.extend(numbers := range(len(sent), len(sent) + 48))
+        orders = [[number, special.get(number, "pay")] for number in numbers]
+        await send(mock, tmp_path, {f"k{key}": orders[key::16] for key in range(16)})
+        await until(lambda: len(account.states()) == len(sent))
+
+    def stored_by_both() -> bool:
+        rows = account.select("SELECT check_back FROM quorumlog_outbox ORDER BY number DESC LIMIT 48")
+        return len({"partition=" in each for (each,) in rows}) == 2
+
+    def pay(cursor: Any, order: list[Any]) -> None:
+        if order[1] == "fail once" and not is_mended:
+            raise OSError("outage")
+        paying(cursor, order)
+
+    sent, is_mended = list[int](), False
+    arguments = ["consume", SOURCE, "service:pay", "--name", "account"]
+    new = account.consumer(SOURCE, function=pay, kafka=mock.settings, reverses=False)
+    async with old(*arguments):
+        await send_more(dict.fromkeys(range(8), "fail once"))
+        await until(lambda: len(account.status().stuck) == 8)
+        await new.__aenter__()
+        while not stored_by_both():
+            await send_more({})
+        await until(lambda: len(account.paid()) == len(sent) // 2)
+    try:
+        is_mended = True
+        account.execute("UPDATE quorumlog_outbox SET due_unix_ms = 0 WHERE is_open = 1")
+        await send_more({})
+        await until(account.is_done)
+    finally:
+        await new.__aexit__()
+    by_key = partial(sorted, key=lambda number: number % 16)
+    assert by_key(account.paid()) == by_key(sent)

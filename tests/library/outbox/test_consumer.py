@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from contextlib import nullcontext
+from dataclasses import dataclass
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
-from quorumlog import outbox, outcomes
+from quorumlog import aiohttp_participant, outbox, outcomes
 from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.consumer import loop as consumer
 from quorumlog.outbox.relay import scanner
 from tests.library.outbox.account import Account
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, record
 from tests.support.outbox_producer import until
+from tests.support.ports import free_port
 
 __all__ = ["account"]
 
@@ -45,6 +49,27 @@ async def test_each_message_is_processed_or_reversed_once(account: Account, form
     account.execute("DELETE FROM quorumlog_outbox")  # a week later, a new group reads them again
     await consume(account, *records, **form)
     assert (account.paid(), account.states()) == ([1, 4], [])
+
+
+@dataclass
+class OldOrder:
+    number: int
+
+
+async def test_a_payload_that_a_participant_cannot_read_is_no_refusal(account: Account) -> None:
+    def old_pay(cursor: Any, order: OldOrder) -> None:
+        pass
+
+    app = web.Application()
+    app.router.add_post("/pay", aiohttp_participant(account.connect)(old_pay))
+    async with TestServer(app, port=free_port()) as server:
+        account.url, deployed = str(server.make_url("")), account.url
+        async with consuming(account, Reader(record(1)), failures_max=10_000):
+            await until(lambda: account.status().stuck)
+    assert "HTTP 400" in account.status().stuck[0].reason
+    account.url = deployed
+    await consume(account)
+    assert account.paid() == [1]
 
 
 async def test_nothing_is_acknowledged_while_the_database_fails(

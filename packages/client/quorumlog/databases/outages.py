@@ -32,14 +32,7 @@ def is_outage(database: Database, error: BaseException) -> bool:
 
     Such are a lost connection, a lock or statement timeout, a full disk, and also a missing column.
     """
-    return is_disconnected(database, error) or any(_is_outage(database, each) for each in causes(error))
-
-
-def is_disconnected(database: Database, error: BaseException) -> bool:
-    """Return whether the connection is known to be lost. SQLAlchemy says so in its exception."""
-    return database.is_closed() or any(
-        getattr(each, "connection_invalidated", False) for each in causes(error)
-    )
+    return database.is_closed() or any(_is_outage(database, each) for each in causes(error))
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -53,6 +46,8 @@ def causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _is_outage(database: Database, error: BaseException) -> bool:
     if isinstance(error, NotReplicated) or is_conflict(database, error):
+        return True
+    if getattr(error, "connection_invalidated", False):  # SQLAlchemy's
         return True
     if (found := database.driver_error(error)) is None:
         return _is_failure_to_connect(error)

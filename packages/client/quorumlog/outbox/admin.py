@@ -168,7 +168,7 @@ async def _reopen(database: Database, message_id: str) -> None:
 
 
 async def _with_partitions(database: Database, rows: list[tuple[Any, ...]]) -> list[Stuck]:
-    """Convert the rows of `status`. The oldest without a key in each partition has all later ones behind it."""
+    """Convert the rows of `status`. The oldest without a key in a partition has all later ones behind it."""
     found, blocked = [], set()
     for number, *row in rows:
         stuck, metadata = _stuck(row), Metadata.parse(_readable(row[3]))

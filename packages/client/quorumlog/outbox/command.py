@@ -9,10 +9,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import inspect
+import io
 import json
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -61,14 +63,18 @@ def main(arguments: Sequence[str], program: str) -> int:
         source = load_source(args.source)
     except (ImportError, AttributeError, TypeError, ValueError) as error:
         return _complain(command, f"{args.source}: {error}", 2)
+    printed = io.StringIO()  # written afterwards, so that a full disk is not blamed on the database
     try:
-        complaint = args.run(args, source)
+        with nullcontext() if args.run in (_relay, _consume) else redirect_stdout(printed):
+            complaint = args.run(args, source)
     except _BadSetting as error:
         return _complain(command, str(error), 2)
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # of any driver
         return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
+    if text := printed.getvalue():
+        sys.stdout.write(text)
     return _complain(command, complaint, 1) if complaint else 0
 
 

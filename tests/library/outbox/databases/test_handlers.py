@@ -274,7 +274,7 @@ async def test_the_locks_of_a_batch_end_with_its_timeout(account, sizes):
             release.wait(120)
         cursor.execute("UPDATE paid SET place = place + 1")
 
-    release, options = threading.Event(), {"timeout_s": 2, "share_transactions": True}
+    release, options = threading.Event(), {"timeout_s": 2, "share_transactions": True, "concurrency": 8}
     account.execute("INSERT INTO paid VALUES (0, 0)")
     async with consuming(account, Reader(*orders(21)), function=pay, **options):
         try:
@@ -314,7 +314,7 @@ async def test_the_end_of_a_call_that_has_timed_out_is_what_counts(account, erro
     release, calls = threading.Event(), []
     async with consuming(account, Reader(*orders(1)), function=pay, timeout_s=0.5, failures_max=1):
         try:
-            await until(lambda: "has still not returned" in str(account.status().stuck))
+            await until(lambda: "not returned" in str(account.status().stuck))
             assert account.states() == ["waiting"]
         finally:
             release.set()

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
 from ...databases import Database, WrongUse
-from ...databases.outages import is_disconnected, is_outage
+from ...databases.outages import is_outage
 from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
@@ -111,11 +111,11 @@ class Series:
         """Attempt the messages up to the first that does not succeed, or until the time is up."""
         until = self.began_at + SERIES_S_MAX
         for message in self._messages:
-            self.current, self.began_at, self._is_called = message, time.monotonic(), False
-            try:
-                result = await use(self._attempt)
-            except Exception as error:  # it got no connection
-                result = self._function.failure(error, Verdict.DEFERRED)._replace(is_outage=True)
+            self.current = message
+            result = await self._connect_and_attempt(use)
+            if result.verdict is Verdict.DEFERRED and self._is_called and message.is_new:
+                # Only a second attempt tells an outage that has just begun from an error of this message.
+                result = await self._connect_and_attempt(use)
             self.results.append(result)
             if result != SUCCESS or time.monotonic() > until:
                 return
@@ -128,6 +128,14 @@ class Series:
             late = deferred("the database has not begun its transaction in time")
             results.append(interruption if self._is_called else late)
         return [Outcome(results)]
+
+    async def _connect_and_attempt(self, use: Use) -> AttemptResult:
+        self.began_at, self._is_called = time.monotonic(), False
+        try:
+            result: AttemptResult = await use(self._attempt)
+        except Exception as error:  # it got no connection
+            return self._function.failure(error, Verdict.DEFERRED)._replace(is_outage=True)
+        return result
 
     async def _attempt(self, database: Database) -> AttemptResult:
         message, database.deadline_s = self.current, self._timeout_s
@@ -149,10 +157,8 @@ class Series:
         # A mistake in the program's use of its database is no reason to give a message up either.
         if self._is_called and not is_of_database and not isinstance(error, WrongUse):
             return self._function.failure(error, Verdict.FAILED)
-        # If a message loses its connection again, it may be the cause.
-        is_cut_off = self.current.is_new and is_disconnected(database, error)
         result = self._function.failure(error, Verdict.DEFERRED)
-        return result._replace(is_outage=is_cut_off or (is_of_database and not self._is_called))
+        return result._replace(is_outage=is_of_database and not self._is_called)
 
     def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
         self._is_called = True

@@ -22,10 +22,12 @@ from ..names import UNREADABLE_URL, check_consumer, consumer_of
 from ..relay import Relay
 from ..relay.delivery import Delivery
 from ..relay.fairness import SLOT, URL_SHARES
+from ..relay.leases import given_up
+from ..relay.loop import Attempted
 from ..relay.poller import Poller
 from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
 from ..results import AttemptResult, Verdict
-from ..table import FAILURES_MAX, REVERSING, Message, check_options, check_reversal, printable
+from ..table import FAILURES_MAX, REVERSING, WAITING, Message, check_options, check_reversal, printable
 from ..throttled_log import first_line
 from .forgetting import Forgetter
 from .handlers import CLAIMED_S, Handler
@@ -154,6 +156,8 @@ class Consumer(Relay):
         )
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
         """One id for each key of which messages were stored since the last poll. A scan finds any others."""
+        self._is_in_run = False
+        """Whether the messages of a partition are being attempted, as of the last poll."""
         self._store_error = ""
         """Why the database has not stored the last records; "" if it has."""
         self._last_warning = ""
@@ -195,6 +199,7 @@ class Consumer(Relay):
         new_ids = list(self._new_ids)
         self._new_ids.clear()
         self._has_stored.clear()
+        self._is_in_run = False
 
         async def poll(database: Database) -> list[Message]:
             claimed = await poller.poll(database, claims=claims, new_ids=new_ids)
@@ -202,7 +207,9 @@ class Consumer(Relay):
                 self._handler.adapt_to(database)
             return claimed
 
-        return await use_database(self._connect, poll, thread)
+        claimed = await use_database(self._connect, poll, thread)
+        self._is_in_run = poller.is_in_run
+        return claimed
 
     def _is_received(self, message: Message) -> bool:
         return bool(consumer_of(message.id)) and message.url != UNREADABLE_URL
@@ -210,17 +217,25 @@ class Consumer(Relay):
     def _with_settings(self, message: Message) -> Message:
         return self._inbox.with_settings(message) if self._is_received(message) else message
 
-    async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
+    async def _deliver(self, delivery: Delivery, message: Message) -> Attempted:
         if message.reason == INTERRUPTED:
             self._log.warn(INTERRUPTED, "message %s is attempted again: %s", message.id, INTERRUPTED)
         if not self._is_received(message):
-            return await delivery.deliver(message)
-        until, results = time.monotonic() + CLAIMED_S, await self._attempt(delivery, message)
-        while results[-1].verdict is Verdict.SUCCEEDED and time.monotonic() < until:
-            if not (rest := message.successors[len(results) - 1 :]):
+            return await super()._deliver(delivery, message)
+        messages = [message, *message.successors]
+        until, results = time.monotonic() + CLAIMED_S, list[AttemptResult]()
+        while rest := messages[len(results) :]:
+            results += await self._attempt(delivery, rest[0]._replace(successors=tuple(rest[1:])))
+            last = messages[len(results) - 1]
+            if time.monotonic() > until:
                 break
-            results += await self._attempt(delivery, rest[0]._replace(successors=rest[1:]))
-        return results
+            if self._handler and _is_final_refusal(last, results[-1]):
+                # The barrier has the refusal, so the reversal need not wait until the table has it too.
+                messages[len(results) - 1] = given_up(last, results[-1])
+                results.pop()
+            elif results[-1].verdict is not Verdict.SUCCEEDED:
+                break
+        return messages[0]._replace(successors=tuple(messages[1:])), results
 
     async def _attempt(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
         """Attempt a received message, and as many of its successors as can go with it."""
@@ -233,6 +248,8 @@ class Consumer(Relay):
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
     ) -> None:
+        if self._is_in_run:  # new messages wait for the end of the run anyway
+            return await super()._pause(pause_s, stopping, running)
         has_stored = asyncio.create_task(self._has_stored.wait())
         try:
             await super()._pause(pause_s, stopping, [has_stored, *running])
@@ -307,3 +324,7 @@ class Consumer(Relay):
             self._last_warning = warning
             logger.warning("the consumer %s %s", self._inbox.name, warning)
         await asyncio.sleep(backoff_s(failures, first_s=0.2, max_s=RETRY_S_MAX))
+
+
+def _is_final_refusal(message: Message, result: AttemptResult) -> bool:
+    return message.state == WAITING and message.is_reversible and result.verdict is Verdict.REFUSED

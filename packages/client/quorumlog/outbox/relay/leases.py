@@ -110,6 +110,14 @@ def next_state(message: Message, result: AttemptResult) -> str:
     return ASKING if message.may_have_arrived or result.was_sent else REVERSING
 
 
+def given_up(message: Message, result: AttemptResult) -> Message:
+    """Return a waiting message in the state to which this result leads, with the reason in its metadata."""
+    cause, text = (REFUSED, result.refusal) if result.verdict is Verdict.REFUSED else (FAILED, result.reason)
+    why = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
+    check_back = why.added_to(message.check_back)  # the next attempts overwrite `failures` and `reason`
+    return message._replace(state=next_state(message, result), failures=0, check_back=check_back)
+
+
 async def record_results(
     database: Database, results: Iterable[tuple[Message, AttemptResult]], keep_s: float
 ) -> None:
@@ -133,7 +141,7 @@ class _Record(NamedTuple):
     may_have_arrived: int
     reason: str
     due_unix_ms: int
-    check_back: str | None = None
+    check_back: str | None
     """None leaves it as it is."""
     lease: str = ""
 
@@ -142,17 +150,16 @@ def _record(message: Message, result: AttemptResult, now: int, keep_s: float) ->
     state = next_state(message, result)
     may_have_arrived = int(message.may_have_arrived or result.was_sent)
     reason = printable(result.reason)
+    check_back = None if message.state == WAITING else message.check_back  # the row may still be waiting
     if state in FINAL_STATES:
         failures = message.failures if message.state == WAITING else 0
-        return _Record(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000))
-    failures, delay_s, check_back = 0, 0.0, None
+        return _Record(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000), check_back)
+    failures, delay_s = 0, 0.0
     if state == message.state:
         failures = message.failures if result.verdict is Verdict.DEFERRED else message.failures + 1
         delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
-    elif message.state == WAITING:  # the next attempts overwrite `failures` and `reason`
-        cause, text = (REFUSED, result.refusal) if result.verdict is Verdict.REFUSED else (FAILED, reason)
-        why = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
-        check_back = why.added_to(message.check_back)
+    elif message.state == WAITING:
+        check_back = given_up(message, result).check_back
     return _Record(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Collection, Hashable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 from ..._protocol.signing import Secrets
 from ...databases import Source, check_source
@@ -37,6 +37,9 @@ _AFTER_FAILURE: Final = {
     " tombstones=False",
 }
 """What the log says about a message, by its next state."""
+
+Attempted: TypeAlias = tuple[Message, list[AttemptResult]]
+"""A message and its successors, in the states of their last attempts, and the results of these."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -196,7 +199,7 @@ class Relay:
 
     async def _work(self, delivery: Delivery, thread: DaemonThread, stopping: asyncio.Task[Any]) -> None:
         poller = Poller(self._timeout_s, self._poll_s, self._keep_s, self._receiver)
-        running: dict[asyncio.Task[list[AttemptResult]], Message] = {}
+        running: list[asyncio.Task[Attempted]] = []
         try:
             while True:
                 try:
@@ -207,7 +210,7 @@ class Relay:
                     self._log_error(error)
                 self._polled_at = time.monotonic()
                 for message in map(self._with_settings, claimed):
-                    running[asyncio.create_task(self._deliver(delivery, message))] = message
+                    running.append(asyncio.create_task(self._deliver(delivery, message)))
                 if not stopping.done():
                     await self._pause(pause_s, stopping, running)
                 elif running:
@@ -215,7 +218,8 @@ class Relay:
                 else:
                     return
                 for task in [task for task in running if task.done()]:
-                    message, results = running.pop(task), task.result()
+                    running.remove(task)
+                    message, results = task.result()
                     poller.finish(message, *results)
                     self._log_failure((message, *message.successors)[len(results) - 1], results[-1])
                     self._note_broker(message, results[-1])
@@ -233,8 +237,8 @@ class Relay:
         """Return a claimed message with the URLs to which it goes now."""
         return message
 
-    async def _deliver(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
-        return await delivery.deliver(message)
+    async def _deliver(self, delivery: Delivery, message: Message) -> Attempted:
+        return message, await delivery.deliver(message)
 
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]

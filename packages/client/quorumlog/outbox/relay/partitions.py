@@ -105,6 +105,15 @@ class Partitions:
         self.chosen: Candidate | None = None
         """The first message of the last claim, also if that has failed."""
 
+    @property
+    def is_in_run(self) -> bool:
+        return self._run is not None and not self._results
+
+    @property
+    def has_run_new(self) -> bool:
+        """Whether a run has just ended that was no retry."""
+        return bool(self._results and self._run and self._run.partition not in self._has_retried)
+
     def offer(self, partition: str, number: int) -> None:
         """Note that a row is due, and the oldest of its key. `partition` is "" if it has none."""
         due = self._due.setdefault(partition or self._unknown, set())
@@ -114,13 +123,13 @@ class Partitions:
 
     def ready(self) -> list[str]:
         """Return the partitions that may have a run, in the order in which to try them."""
-        return [] if self._run and not self._results else list(self._due)
+        return [] if self.is_in_run else list(self._due)
 
     def finish(self, first: Message, results: Sequence[AttemptResult]) -> bool:
         """Keep the results for `release` if this is the message of the run, and return whether it is."""
         if self._run is None or self._run.first is None or self._run.first.number != first.number:
             return False
-        self._results, partition = results, self._run.partition
+        self._run, self._results, partition = self._run._replace(first=first), results, self._run.partition
         self._count = min(max(2 * len(results), self._count // 2), MESSAGES_MAX)
         self._has_retried.discard(partition)
         if not first.is_new and results[0].verdict is not Verdict.SUCCEEDED:

@@ -64,6 +64,11 @@ class Poller:
         self._can_remove = True
         self._log = ThrottledLog()
 
+    @property
+    def is_in_run(self) -> bool:
+        """Whether it has claimed the messages of a partition, and waits for their results."""
+        return self._partitions.is_in_run
+
     def pause_s(self) -> float:
         """Return the time until the next poll, unless a delivery ends first."""
         return 0.0 if self._may_claim_more else self._scanner.pause_s()
@@ -96,12 +101,10 @@ class Poller:
             self._queue.release(candidate.number)
             self._scanner.ignore(candidate, self._lease_s)
         self._results, self._taken, self._may_claim_more = [], [], bool(lost or run.has_more)
-        self._partitions.committed(run)
-        if run.first is None:
-            return claimed
-        if run.first.is_new:
+        if self._partitions.has_run_new and run.first is None:
             self._scanner.expect_more()
-        return [*claimed, run.first]
+        self._partitions.committed(run)
+        return [*claimed, run.first] if run.first else claimed
 
     async def _poll_at_once(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
         await self._partitions.release(database)
