@@ -9,7 +9,6 @@ from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
     asynccontextmanager,
-    closing,
     contextmanager,
 )
 from functools import partial, reduce
@@ -18,7 +17,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from ..io import run
 from ..values import signature_of
-from .base import Database, Result, WrongUse
+from .base import Database, Result, WrongUse, followed_by
 from .drivers import completed
 
 Source: TypeAlias = Any
@@ -188,16 +187,16 @@ async def _connection(opened: Any) -> AsyncIterator[Any]:
             yield connection
     elif inspect.isawaitable(opened):  # asyncpg.connect()
         connection = await opened
-        try:
+        async with followed_by(lambda: completed(connection.close())):
             yield connection
-        finally:
-            await completed(connection.close())
     elif getattr(_recognize(opened), "is_thread_local", False):
         yield opened  # `lambda: connections["billing"]` opens nothing, and Django's models go on using it
-    else:
-        is_lent = _recognize(opened) is None and hasattr(opened, "__enter__")  # `pool.connection` of psycopg
-        with opened if is_lent else closing(opened) as connection:
+    elif _recognize(opened) is None and hasattr(opened, "__enter__"):  # `pool.connection` of psycopg
+        with opened as connection:
             yield connection
+    else:
+        async with followed_by(lambda: completed(opened.close())):
+            yield opened
 
 
 def _opener(source: Source) -> Callable[[], Any]:

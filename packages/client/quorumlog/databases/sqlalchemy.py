@@ -10,7 +10,7 @@ that savepoint, so its listeners get each event once, as they would without it:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -93,7 +93,8 @@ class Alchemy(Borrowed):
                 await self._settings.apply(self)
             await self._lock_sqlite()
         except BaseException:
-            await self.rollback()
+            with suppress(Exception):  # as on a lost connection, which must not hide the first error
+                await self.rollback()
             raise
 
     async def _continue_transaction(self) -> None:
