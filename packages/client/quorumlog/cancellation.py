@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final, TypeVar
 
 Result = TypeVar("Result")
@@ -21,6 +21,15 @@ the request continues in the background."""
 
 _running: Final[set[asyncio.Task[None]]] = set()
 """The event loop has only weak references to its tasks."""
+
+
+def shielded() -> AbstractContextManager[object]:
+    """Return a block whose `await`s anyio does not cancel."""
+    with suppress(RuntimeError):  # there is no event loop
+        if (anyio := sys.modules.get("anyio")) and asyncio.current_task():
+            scope: AbstractContextManager[object] = anyio.CancelScope(shield=True)
+            return scope
+    return nullcontext()
 
 
 async def despite_cancellation(request: Callable[[], Awaitable[Result]]) -> Result:
@@ -38,9 +47,9 @@ async def despite_cancellation(request: Callable[[], Awaitable[Result]]) -> Resu
     task = asyncio.create_task(repeat())
     _running.add(task)
     task.add_done_callback(_running.discard)
-    now_s, anyio = task.get_loop().time, sys.modules.get("anyio")
+    now_s = task.get_loop().time
     until_s = now_s() + CANCELLED_WAIT_S_MAX
-    with anyio.CancelScope(shield=True) if anyio else nullcontext():
+    with shielded():
         while not task.done() and now_s() < until_s:
             try:
                 await asyncio.wait([task], timeout=until_s - now_s())

@@ -10,6 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 
 from quorumlog import outbox
@@ -45,6 +46,17 @@ async def test_a_long_backlog_for_one_url_does_not_hold_up_the_others(
         await until(producer.is_done)
     assert begun < 50
     assert sorted(consumer.effects()) == list(range(100))
+
+
+async def test_a_relay_that_anyio_cancels_finishes_its_delivery(producer, consumer: Consumer) -> None:
+    producer.add(f"{consumer.url}/do", [1])
+    consumer.may_work.clear()
+    with anyio.CancelScope() as scope:
+        async with producer.relay():
+            await until(lambda: consumer.requests)
+            scope.cancel()
+            consumer.may_work.set()
+    assert producer.states() == ["delivered"]
 
 
 async def test_a_poisoned_message_stops_only_its_key(producer: Producer, consumer: Consumer) -> None:

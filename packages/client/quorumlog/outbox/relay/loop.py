@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, Self, TypeAlias
 
 from ..._protocol.signing import Secrets
+from ...cancellation import shielded
 from ...databases import Source, check_source
 from ...io import DaemonThread
 from ...loops import start_loop
@@ -147,7 +148,8 @@ class Relay:
 
     async def __aexit__(self, *_: object) -> None:
         self._stopped.set()
-        await self._running
+        with shielded():
+            await self._running
 
     def __enter__(self) -> Self:
         loop, thread = start_loop("outbox")
