@@ -16,6 +16,7 @@ from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
 from quorumlog.outbox.relay import leases, partitions
 from quorumlog.outbox.relay.poller import Poller
+from quorumlog.outbox.relay.scanner import Scanner
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record
 from tests.support.outbox_producer import until
 from tests.support.ports import free_port
@@ -163,6 +164,21 @@ async def test_it_passes_many_rows_of_others_and_of_a_stuck_key(account, monkeyp
         await store(account, record(number, key=b"z%d" % -number))
     await consume(account, left=20, function=account.pay)
     assert account.paid() == [20, 21, 22, 23]
+
+
+@pytest.mark.usefixtures("no_retries")
+async def test_a_key_that_an_operator_unblocks_does_not_wait_for_the_sweep(account, monkeypatch):
+    async def find_nothing(*_):
+        pass
+
+    reader = Reader(record(0, "fail"), record(1), record(2, key=b"bob"))
+    async with consuming(account, reader, function=account.pay):
+        await until(lambda: account.states() == ["waiting", "waiting", "sent"])
+        monkeypatch.setattr(Scanner, "scan", find_nothing)  # as in a large table
+        outbox.drop(account.connect, "m0@account")
+        reader.pending += [record(3), record(4, key=b"bob")]
+        await until(lambda: len(account.paid()) == 4)
+    assert account.paid() == [2, 1, 3, 4]
 
 
 @pytest.mark.parametrize("loss", ["the rows", "the position"])

@@ -75,6 +75,16 @@ class _Row(NamedTuple):
     size: int
 
 
+class _Plan(NamedTuple):
+    """What to do with some consecutive rows of a partition."""
+
+    skipped: list[_Row]
+    """Those before the first of the run."""
+    chosen: list[_Row]
+    stop: _Row | None
+    """The first that can neither be skipped nor run now."""
+
+
 class Run(NamedTuple):
     """What a claim in one partition has found."""
 
@@ -171,18 +181,18 @@ class Partitions:
         due = self._due.get(partition, set())
         start = current.number if current else await self._next_skipped(database, partition, position)
         count = 1 if is_alone else self._count
-        for limit in (count, PAGE_ROWS):
-            rows = await self._page(database, partition, start or position.cursor + 1, limit)
-            skipped, chosen = _choose(rows, await _failing(database, rows), start)
-            if len(skipped) < limit:
-                break
+        skipped, chosen, stop = await self._plan(database, partition, position, start, count)
+        is_exhausted = not start and (stop is not None or not skipped)
         if skipped and not start:
             position = position.past(skipped[-1].number, skipped[-1].id)
-        if chosen and not (chosen[0].has_partition and partition == self._unknown):
-            return await self._lease(database, Run(partition, stored), position, chosen[:count])
+        if (
+            stop and not chosen and stop.oldest_of_key <= position.cursor
+        ):  # the scanner may find it only later
+            chosen = (await self._plan(database, partition, position, stop.oldest_of_key, count)).chosen
+        if chosen:
+            return await self._lease(database, Run(partition, stored), position, chosen)
         if position != _parse(stored):
             stored = await _save(database, partition, stored, position)
-        is_exhausted = not start and (not rows or len(skipped) < len(rows))
         due -= {each for each in due if each > position.cursor} if is_exhausted else {start}
         if not due:
             self._due.pop(partition, None)
@@ -215,6 +225,19 @@ class Partitions:
         )
         due -= skipped - {number for _, number in found}
         return int(min(found)[1]) if found else 0
+
+    async def _plan(
+        self, database: Database, partition: str, position: _Position, start: int, count: int
+    ) -> _Plan:
+        """Choose up to `count` rows, from the one numbered `start` on, or with 0 after the cursor."""
+        for limit in (count, PAGE_ROWS):
+            rows = await self._page(database, partition, start or position.cursor + 1, limit)
+            skipped, chosen, stop = _choose(rows, await _failing(database, rows), start)
+            if len(skipped) < limit:
+                break
+        if chosen and chosen[0].has_partition and partition == self._unknown:
+            return _Plan(skipped, [], chosen[0])
+        return _Plan(skipped, chosen[:count], stop)
 
     async def _page(self, database: Database, partition: str, start: int, limit: int) -> list[_Row]:
         """Return the first pending rows of a partition from this number on."""
@@ -269,11 +292,8 @@ class Partitions:
         return Candidate(row.number, row.due_unix_ms, self._url, row.has_reason, is_interrupted=row.is_leased)
 
 
-def _choose(rows: Sequence[_Row], failing: set[int], start: int) -> tuple[list[_Row], list[_Row]]:
-    """Return the rows that are skipped before the first of the run, and those of the run.
-
-    `failing` has the oldest rows of the keys that are failing. That numbered `start` may be retried.
-    """
+def _choose(rows: Sequence[_Row], failing: set[int], start: int) -> _Plan:
+    """Plan a run. `failing` has the oldest rows of the failing keys. That numbered `start` may be retried."""
     skipped: list[_Row] = []
     chosen: dict[int, _Row] = {}
     now, size, first = now_ms(), 0, None
@@ -281,16 +301,17 @@ def _choose(rows: Sequence[_Row], failing: set[int], start: int) -> tuple[list[_
         if row.oldest_of_key in failing and row.oldest_of_key != start and not row.is_keyless:
             skipped += [] if chosen else [row]
             continue
-        is_next_of_key = row.oldest_of_key == row.number or row.oldest_of_key in chosen
-        if not is_next_of_key or row.is_unreadable or (first is None and row.due_unix_ms > now):
-            break
         size += row.size
-        if first and (row.has_reason or row.is_leased or row.has_partition != first.has_partition):
-            break
-        if first and size > BYTES_MAX:
-            break
+        if first is None:
+            fits = row.due_unix_ms <= now
+        else:
+            is_new = not (row.has_reason or row.is_leased)
+            fits = is_new and row.has_partition == first.has_partition and size <= BYTES_MAX
+        is_next_of_key = row.oldest_of_key == row.number or row.oldest_of_key in chosen
+        if not fits or not is_next_of_key or row.is_unreadable:
+            return _Plan(skipped, list(chosen.values()), row)
         chosen[row.number], first = row, first or row
-    return skipped, list(chosen.values())
+    return _Plan(skipped, list(chosen.values()), None)
 
 
 async def _failing(database: Database, rows: Sequence[_Row]) -> set[int]:
