@@ -28,6 +28,7 @@ LIMITS = [
     [bodies.HEADERS_MAX],
     [bodies.TAGS_MAX, bodies.TAG_CHARACTERS_MAX],
     [client.ANSWER_BYTES_MAX],
+    [client.RESULT_BYTES_MAX],
     [payloads.RESULTS_BYTES_MAX],
     [records.ATTEMPTS_KEPT_FIRST, records.ATTEMPTS_KEPT_LAST],
     [topics.TOPICS_MAX],
