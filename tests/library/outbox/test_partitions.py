@@ -85,6 +85,25 @@ async def test_how_many_calls_a_participant_gets_at_once(account, concurrency, p
     assert (sorted(paid) if concurrency else paid) == list(range(24))
 
 
+async def test_a_retry_waits_for_the_call_that_another_process_makes(account, monkeypatch):
+    async def pay(request):
+        calls.append(number := (await request.json())[0])
+        if number == 0:
+            return web.Response(status=500)
+        seen = len(calls), len(polls)
+        await until(lambda: len(polls) > seen[1] + 20)
+        overlaps.append(len(calls) - seen[0])
+        return web.Response()
+
+    calls, overlaps, polls, poll, app = [], [], [], Poller.poll, web.Application()
+    monkeypatch.setattr(Poller, "poll", lambda *a, **b: polls.append(1) or poll(*a, **b))
+    app.router.add_post("/pay", pay)
+    async with TestServer(app, port=free_port()) as server:
+        account.url, options = str(server.make_url("")), {"left": 1, "reverses": False, "poll_s": 0.002}
+        await asyncio.gather(*(consume(account, *orders(3, 3), **options) for _ in range(2)))
+    assert overlaps == [0, 0]
+
+
 @pytest.mark.usefixtures("no_retries")
 async def test_a_failing_message_holds_up_only_its_key(account, form):
     await consume(account, *orders(30, 3, m4="fail"), left=9, **form)

@@ -185,9 +185,8 @@ class Partitions:
         is_exhausted = not start and (stop is not None or not skipped)
         if skipped and not start:
             position = position.past(skipped[-1].number, skipped[-1].id)
-        if (
-            stop and not chosen and stop.oldest_of_key <= position.cursor
-        ):  # the scanner may find it only later
+        if stop and not chosen and stop.oldest_of_key <= position.cursor:
+            # It waits for a skipped row, which the scanner of a large table may find only much later.
             chosen = (await self._plan(database, partition, position, stop.oldest_of_key, count)).chosen
         if chosen:
             return await self._lease(database, Run(partition, stored), position, chosen)
