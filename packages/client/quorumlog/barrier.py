@@ -322,6 +322,7 @@ class Barrier:
             message = Barrier(
                 self._gid, "msg", "00", "msg", digest=self._digest, fingerprint_hash=self._fingerprint_hash
             )
+            await database.limit_table_waits()
             try:
                 row = (await message._rows(database)).get("msg")
             except IdReused as error:
@@ -385,6 +386,7 @@ class Barrier:
 
     async def outcome(self, database: Database) -> _Row | None:
         """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
+        await database.limit_table_waits()
         # No write follows if there is no row. The lock, which blocks no update, keeps the read off a standby.
         lock = " FOR KEY SHARE" if database.is_postgres else ""
         rows = await self._rows(database, lock)

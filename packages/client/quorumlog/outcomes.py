@@ -71,6 +71,7 @@ def outcomes(
 
     async def look(database: Database) -> list[Outcome]:
         key = after[:4] if after else ("", "", "", "")
+        await database.limit_table_waits()
         rows = await database.select(
             f"SELECT {_COLUMNS} FROM dtm_barrier"  # noqa: S608 - the names above
             " WHERE (gid, branch_id, op, barrier_id) > (?, ?, ?, ?)"

@@ -45,7 +45,7 @@ from ._protocol.answers import LOST_BRANCH
 from ._protocol.refusals import WORK_STANDS
 from .barrier import Barrier, Json, conflict, parameter
 from .databases import Database, Source, Work, open_database, transact
-from .databases.base import followed_by
+from .databases.base import cleaning_up, followed_by
 from .databases.prepared import Prepared, prepared
 from .databases.replication import commit_and_check
 from .errors import Refused, Rejected, RolledBack
@@ -104,7 +104,7 @@ class Branch:
                 database.check_preparable()
                 failure = await commit_and_check(database, work.prepare)
             except BaseException:
-                with suppress(Exception):  # a lost connection must not hide the first error
+                with cleaning_up():
                     await work.abort()
                 raise
             if failure is not None:  # the branch is registered, so the coordinator resolves it
@@ -140,7 +140,7 @@ class Branch:
             await work.begin()
             return work
         except BaseException:
-            with suppress(Exception):
+            with cleaning_up():
                 await database.rollback()
             raise
 
@@ -201,7 +201,7 @@ async def _savepoint(database: Database) -> AsyncIterator[None]:
     try:
         yield
     except BaseException:
-        with suppress(Exception):  # a deadlock or a lost connection has removed the savepoint
+        with cleaning_up():  # a deadlock or a lost connection has removed the savepoint
             await database.roll_back_to_savepoint()
         raise
     await database.release_savepoint()

@@ -9,13 +9,14 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+import anyio
 import psycopg
 import pytest
 import sqlalchemy
 from psycopg_pool import ConnectionPool
 from sqlalchemy.orm import Session, sessionmaker
 
-from quorumlog import Refused, answer_call, create_table, outbox, outcomes, reservations
+from quorumlog import Refused, answer_call, answer_check_back, create_table, outbox, outcomes, reservations
 from quorumlog.databases.drivers import completed
 from quorumlog.reservations import Column
 from quorumlog.responses import answer_reservation
@@ -200,6 +201,35 @@ async def test_a_wait_for_a_metadata_lock_ends(way: Way, table: str, monkeypatch
         execute(migration, f"LOCK TABLES {table} WRITE")
         with pytest.raises(Exception, match="Lock wait timeout"):
             await way.call(way.source(read_timeout=30), TAKE)
+
+
+@pytest.mark.slow
+@ways("mariadb", "mysql", drivers="pymysql", layers="alone")
+@pytest.mark.parametrize("op", ["msg", "action", None])
+async def test_a_look_at_the_barrier_waits_no_longer(way: Way, op: str | None, monkeypatch) -> None:
+    monkeypatch.setattr("quorumlog.databases.base.LOCK_TIMEOUT_S", 1)
+    source = way.source(read_timeout=10)
+    with closing(way.connect()) as migration:
+        execute(migration, "LOCK TABLES dtm_barrier WRITE")
+        with pytest.raises(Exception, match="Lock wait timeout"):
+            answer_check_back(source, query_of(op, kind="msg")) if op else outcomes(source)
+
+
+@ways("postgres", "mariadb", drivers="psycopg-async asyncpg aiomysql")
+@pytest.mark.parametrize("kind", ["saga", "xa"])
+async def test_work_that_anyio_cancels_is_rolled_back(way: Way, kind: str, coordinator) -> None:
+    async def work(handle: Any, payload: None) -> None:
+        await execute(handle, TAKE)
+        scope.cancel()
+        await asyncio.Event().wait()
+
+    coordinator.transactions["cancelled"] = {"status": "prepared"}
+    async with way.opened() as connection:
+        with anyio.CancelScope() as scope:
+            await answer_call(connection, work, query_of("action", "cancelled", kind), b"")
+        assert scope.cancelled_caught
+        assert await way.call(connection) == "done"
+    assert way.euros() == 70
 
 
 @ways("postgres", "mariadb", drivers="psycopg psycopg-async psycopg2 asyncpg pymysql mysqlclient aiomysql")

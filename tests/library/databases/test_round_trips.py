@@ -38,8 +38,7 @@ async def test_the_statements_of_each_call(
         (partial(saga, "action"), 4, 7),
         (partial(saga, "compensate"), 7, 10),
         (partial(check_back, query_of("compensate", "saga", "saga")), 4, 7),
-        # The exception: a check-back that blocks a message has no query to which it could add the question.
-        (partial(check_back, query_of("msg", "message", "msg")), 2, 3 + 1),
+        (partial(check_back, query_of("msg", "message", "msg")), 2, 6),
         (partial(check_back, query_of("msg", "message", "msg")), 4, 7),
         (partial(shop.call, "action"), 13, 19),
         (partial(shop.call, "commit"), 7, 13),

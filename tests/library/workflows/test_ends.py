@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import anyio
 import pytest
 
 from quorumlog import (
@@ -192,6 +193,25 @@ async def test_a_process_that_ends_still_stores_what_its_steps_have_returned(
     async with running(world, order_of(diary, "a", "b")) as order:
         assert await order.run("1") == "done"
     assert diary.lines == ["a", "b"]
+
+
+@virtually
+async def test_a_worker_that_anyio_cancels_still_leaves(world: World) -> None:
+    flows, requests = Workflows("shop"), []
+    world.hooks["leave"] = lambda _: asyncio.sleep(requests.append("leave") or 0)
+
+    @flows.workflow
+    async def order(run: Run) -> None:
+        await run.step(asyncio.sleep, 0.5)
+        await run.event("never")
+
+    async with Process(world, flows):
+        await order.start("1")
+        await asyncio.sleep(0.1)
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            await flows.__aexit__()
+        assert (world.steps("1"), requests) == (["01 sleep done"], ["leave"])
 
 
 @virtually

@@ -5,10 +5,11 @@ from __future__ import annotations
 import inspect
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
+from ..cancellation import shielded
 from . import drivers, semi_sync, text
 from .errors import RowExists as RowExists
 from .errors import WrongUse as WrongUse
@@ -144,7 +145,7 @@ class Database(ABC):
         """Restore the connection's settings, before it returns to its owner."""
         if replaced := self._replaced_timeouts_s:
             self._replaced_timeouts_s = {}
-            with suppress(Exception):  # then the connection is lost, which must not hide the work's outcome
+            with cleaning_up():
                 await self._set_session(replaced)
 
     @abstractmethod
@@ -281,13 +282,23 @@ class Database(ABC):
         )
 
 
+@contextmanager
+def cleaning_up() -> Iterator[None]:
+    """A block that rolls back or restores a connection, also in a task that anyio has cancelled.
+
+    If it fails, the connection is lost. That error is dropped, since it would hide the work's outcome.
+    """
+    with suppress(Exception), shielded():
+        yield
+
+
 @asynccontextmanager
 async def followed_by(cleanup: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
     """Run `cleanup` after a block. If both fail, as on a lost connection, raise the block's error."""
     try:
         yield
     except BaseException:
-        with suppress(Exception):
+        with cleaning_up():
             await cleanup()
         raise
     await cleanup()

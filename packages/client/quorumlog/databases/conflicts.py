@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Final
 
 from .._protocol.backoff import backoff_s
 from ..io import BlockingIo, LoopIo
-from .base import Database, Result, RowExists
+from .base import Database, Result, RowExists, cleaning_up
 from .replication import commit_and_check
 
 ATTEMPTS_MAX: Final = 16
@@ -59,7 +58,7 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
                     await database.commit()
             except BaseException as error:
                 is_rolled_back = False
-                with suppress(Exception):  # then the connection is lost, and only the first error says why
+                with cleaning_up():
                     await database.rollback()
                     is_rolled_back = True
                 if not is_rolled_back or attempts == ATTEMPTS_MAX or not is_conflict(database, error):

@@ -10,7 +10,7 @@ that savepoint, so its listeners get each event once, as they would without it:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -18,7 +18,7 @@ import sqlalchemy
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
-from .base import Result, Values, Work, bind, run_after_commit
+from .base import Result, Values, Work, bind, cleaning_up, run_after_commit
 from .borrowed import Borrowed
 from .drivers import (
     check_encodable,
@@ -93,7 +93,7 @@ class Alchemy(Borrowed):
                 await self._settings.apply(self)
             await self._lock_sqlite()
         except BaseException:
-            with suppress(Exception):  # as on a lost connection, which must not hide the first error
+            with cleaning_up():
                 await self.rollback()
             raise
 

@@ -8,6 +8,7 @@ from contextvars import Context
 from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar, overload
 
 from ..acks import Ack
+from ..cancellation import shielded
 from ..initiator import TIMEOUT_S
 from ..tls import File, TlsFiles
 from ..values import result_type
@@ -82,7 +83,8 @@ class WorkflowClient(Transactional):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close()
+        with shielded():
+            await self.close()
 
     async def close(self) -> None:
         """Close the connections. Calls that still wait raise RuntimeError, and their workflows go on."""

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, o
 from .._protocol.limits import LIMIT_MAX
 from .._protocol.signing import Secrets, configured_keys
 from ..acks import Ack
+from ..cancellation import shielded
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..tls import File, TlsFiles
@@ -414,7 +415,8 @@ class Workflows:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close()
+        with shielded():
+            await self.close()
 
     async def serve(self) -> None:
         """Run the worker until the process gets SIGTERM or SIGINT, and then close it.
