@@ -60,9 +60,9 @@ async def test_messages_run_in_their_order_whatever_their_keys(account, form):
 
 
 async def test_a_refusal_is_reversed_before_the_next_message_runs(account, form):
-    await consume(account, *orders(12, 3, m2="refuse", m3="refuse", m7="refuse"), **form)
-    assert [number for number, _ in account.payloads] == list(range(12))
-    assert list(account.reversals) == [2, 3, 7]
+    await consume(account, *orders(20, 2, m2="refuse", m3="refuse", m12="refuse"), **form)
+    assert [number for number, _ in account.payloads] == list(range(20))
+    assert list(account.reversals) == [2, 3, 12]
 
 
 @pytest.mark.parametrize(("concurrency", "processes", "at_once"), [(None, 1, 1), (None, 3, 1), (3, 1, 3)])
@@ -190,13 +190,11 @@ async def test_a_key_that_an_operator_unblocks_does_not_wait_for_the_sweep(accou
     async def find_nothing(*_):
         pass
 
-    reader = Reader(record(0, "fail"), record(1), record(2, key=b"bob"))
-    async with consuming(account, reader, function=account.pay):
-        await until(lambda: account.states() == ["waiting", "waiting", "sent"])
-        monkeypatch.setattr(Scanner, "scan", find_nothing)  # as in a large table
-        outbox.drop(account.connect, "m0@account")
-        reader.pending += [record(3), record(4, key=b"bob")]
-        await until(lambda: len(account.paid()) == 4)
+    await consume(account, record(0, "fail"), record(1), record(2, key=b"bob"), left=2, function=account.pay)
+    await store(account, record(3))
+    outbox.drop(account.connect, "m0@account")
+    monkeypatch.setattr(Scanner, "scan", find_nothing)  # as in a large table
+    await consume(account, record(4, key=b"bob"), function=account.pay)
     assert account.paid() == [2, 1, 3, 4]
 
 
