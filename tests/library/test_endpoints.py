@@ -6,6 +6,7 @@ import functools
 import json
 from collections.abc import Callable
 from types import SimpleNamespace
+from types import FunctionType
 from typing import Any
 
 import fastapi
@@ -232,6 +233,11 @@ def test_login_required_above(bank: Bank, is_known: bool, status: int) -> None:
         assert ask_django([path("do", logged_in)], Request("POST", "/do", QUERY, b"3"))[0] == status
 
 
+def as_in_flask_login(view: Any) -> Any:
+    code = (lambda *arguments: None).__code__
+    return wraps(view)(FunctionType(code, {"__name__": "flask_login.utils"}))
+
+
 @pytest.mark.parametrize(
     ("participant", "decorator"),
     [
@@ -239,6 +245,7 @@ def test_login_required_above(bank: Bank, is_known: bool, status: int) -> None:
         (quorumlog.django_participant, require_POST),
         (quorumlog.aiohttp_participant, without_wraps),
         (quorumlog.fastapi_participant, requires("authenticated")),
+        (quorumlog.flask_participant, as_in_flask_login),
     ],
 )
 def test_a_guard_below_is_refused(bank: Bank, participant: Any, decorator: Any) -> None:

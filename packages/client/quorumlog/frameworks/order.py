@@ -10,8 +10,8 @@ request. So the participant's decorator checks whether an app or router already 
 A decorator for views, such as `login_required`, belongs above the participant's too. Below it, it would be
 part of the work, which the barrier skips for duplicates, null compensations and XA decisions. Others, such as
 `transaction.atomic`, are meant to be part of the work, so only those that we recognize are reported.
-One that takes the request cannot work there, and is refused. One for Flask still guards the work itself, and
-gets a warning.
+One that takes the request, or comes from a package for logins, is refused. A service's own one for Flask can
+only be suspected, and gets a warning.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ _FUNCTIONS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
 }
 """For the module and name of each class that holds routes: how to list their handlers."""
 
-_GUARD_PACKAGES: Final = frozenset({"aiohttp_security", "slowapi", "starlette"})
+_GUARD_PACKAGES: Final = frozenset(
+    {"aiohttp_security", "flask_httpauth", "flask_jwt_extended", "flask_login", "slowapi", "starlette"}
+)
 """Their decorators are for views, although the first parameter of their wrappers is not `request`."""
-_FLASK_GUARD_PACKAGES: Final = frozenset({"flask_httpauth", "flask_jwt_extended", "flask_login"})
 _REJECTIONS: Final = ("abort", "redirect", "Forbidden", "Unauthorized", 401, 403, 429)
 """Names and constants with which a Flask decorator turns a request away."""
 
@@ -60,10 +61,7 @@ def warn_of_guards(work: Callable[..., Any]) -> None:
     for wrapper in _wrappers(work):
         code = wrapper.__code__
         constants = [part for each in code.co_consts for part in (each if type(each) is tuple else [each])]
-        package = wrapper.__globals__.get("__name__", "").partition(".")[0]
-        if package in _FLASK_GUARD_PACKAGES or any(
-            each in _REJECTIONS for each in (*code.co_names, *constants)
-        ):
+        if any(each in _REJECTIONS for each in (*code.co_names, *constants)):
             warnings.warn(_misplaced(wrapper), stacklevel=4)
 
 
