@@ -5,8 +5,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Callable
-from types import SimpleNamespace
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import fastapi
@@ -235,7 +234,7 @@ def test_login_required_above(bank: Bank, is_known: bool, status: int) -> None:
 
 def as_in_flask_login(view: Any) -> Any:
     code = (lambda *arguments: None).__code__
-    return wraps(view)(FunctionType(code, {"__name__": "flask_login.utils"}))
+    return functools.wraps(view)(FunctionType(code, {"__name__": "flask_login.utils"}))
 
 
 @pytest.mark.parametrize(

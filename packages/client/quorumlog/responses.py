@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, overload
 
-from ._protocol.answers import DATABASE_FAILURE, NEVER_CAME, escape
+from ._protocol.answers import DATABASE_FAILURE, DATABASE_OUTAGE, NEVER_CAME, escape
 from ._protocol.signing import Secrets, needs_verification, reject, verify_call
 from .barrier import Barrier, Json, parameter
 from .databases import (
@@ -290,11 +290,12 @@ def _use(
     if not _is_message(query):
         response: Response | Awaitable[Response] = use(connect, answer)
         return response
-    is_excused = True  # until there is a connection
+    is_excused, opened = True, list[Database]()  # until there is a connection
 
     async def attempt(database: Database) -> Response:
         nonlocal is_excused
         is_excused = False
+        opened.append(database)
         try:
             return await answer(database)
         except Exception as error:
@@ -305,7 +306,8 @@ def _use(
         if not is_excused or isinstance(error, WrongUse):
             raise error
         logger.error("the database has failed, and the message will be retried", exc_info=error)
-        return _respond(503, {"message": f"{DATABASE_FAILURE}: {type(error).__name__}"})
+        words = DATABASE_FAILURE if opened and opened[0].has_begun_work else DATABASE_OUTAGE
+        return _respond(503, {"message": f"{words}: {type(error).__name__}"})
 
     async def finish(answering: Awaitable[Response]) -> Response:
         try:

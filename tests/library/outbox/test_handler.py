@@ -237,10 +237,17 @@ async def test_a_payload_that_only_the_next_deploy_knows_is_not_reversed(account
     [
         (["INSERT INTO once VALUES (1)"] * 2, True),
         (["SELECT zeroblob(2000000000)"], True),
+        (["SELECT ?"], True),
         (["SELECT missing FROM once"], False),
         (["PRAGMA max_page_count = 1", "INSERT INTO once VALUES (zeroblob(1000000))"], False),
     ],
-    ids=["a duplicate key", "a value that is too large", "a missing column", "a full disk"],
+    ids=[
+        "a duplicate key",
+        "a value that is too large",
+        "no value for the driver",
+        "a missing column",
+        "a full disk",
+    ],
 )
 async def test_an_error_of_the_database_counts_only_if_it_is_about_the_data(
     account, statements, counts, caplog

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sqlite3
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from aiohttp import web
@@ -15,6 +17,7 @@ from quorumlog import forget, outbox
 from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
 from quorumlog.outbox.relay import leases, partitions
+from quorumlog.outbox.relay.calls import Calls
 from quorumlog.outbox.relay.poller import Poller
 from quorumlog.outbox.relay.scanner import Scanner
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record
@@ -139,15 +142,57 @@ async def test_retries_starve_neither_each_other_nor_new_messages(account):
         await until(lambda: account.paid() == list(range(3, 9)))
 
 
-async def test_a_participant_that_is_down_changes_no_order(account):
-    port = free_port()
+async def test_a_participant_that_is_down_changes_no_order_and_reverses_nothing(account, monkeypatch):
+    port, attempts, deliver = free_port(), [], Calls.deliver
+    monkeypatch.setattr(Calls, "deliver", lambda self, each: attempts.append(each.id) or deliver(self, each))
     account.url = f"http://127.0.0.1:{port}"
-    async with consuming(account, Reader(*orders(9, 9)), reverses=False):
-        await until(lambda: any(each.failures > 3 for each in account.status().stuck))
-        assert len(account.status().stuck) == 1
+    async with consuming(account, Reader(*orders(9, 9)), failures_max=1):
+        await until(lambda: len(attempts) > 3)
         async with account.serve(port):
             await until(account.is_done)
     assert account.paid() == list(range(9))
+
+
+@pytest.mark.parametrize("fails", ["to connect", "to begin"])
+async def test_an_outage_of_a_participants_database_changes_no_order(account, fails):
+    def connect():
+        if len(account.payloads) != 3 or not errors:
+            return opened()
+        if fails == "to connect":
+            raise errors.pop()
+        errors.pop()
+        return sqlite3.connect(":memory:")  # it has no tables
+
+    opened, errors = account.connect, [OSError("connection refused")] * 6
+    account.connect = connect
+    async with account.serve():
+        account.connect = opened
+        await consume(account, *orders(9, 9), failures_max=1)
+    assert (account.paid(), errors) == (list(range(9)), [])
+
+
+async def test_a_check_back_that_cannot_be_reached_holds_up_only_its_key(account):
+    options = {"check_back": f"http://127.0.0.1:{free_port()}", "failures_max": 1}
+    await consume(account, *orders(4, 4, m0="fail"), left=1, **options)
+    assert account.states() == ["asking", "sent", "sent", "sent"]
+
+
+async def test_failing_retries_leave_as_much_time_to_other_messages(account, monkeypatch):
+    def pay(cursor, order):
+        if order[1] == "fail":
+            clock.now += 100
+        account.pay(cursor, order)
+
+    monkeypatch.setattr(partitions, "time", clock := SimpleNamespace(now=0, monotonic=lambda: clock.now))
+    reader = Reader(record(0, "fail"), record(1, "fail", b"", partition=1))
+    async with consuming(account, reader, function=pay, reverses=False):
+        await until(lambda: len(account.payloads) >= 3)
+        reader.pending += [record(n, key=b"bob") for n in range(2, 30)]
+        await until(lambda: len(account.paid()) == 28)
+        retried = len(account.payloads)
+        assert retried <= 28 + 3
+        clock.now += 100
+        await until(lambda: len(account.payloads) > retried)
 
 
 async def test_a_key_that_is_in_several_partitions_keeps_its_order_and_theirs(account):

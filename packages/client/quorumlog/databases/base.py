@@ -74,6 +74,8 @@ class Database(ABC):
     """Whether the next transactions only read, so that `begin` does not wait for SQLite's write lock."""
     has_changed_rows: bool = False
     """Whether `execute` has changed a row since `transact` began its transaction."""
+    has_begun_work: bool = False
+    """Whether `do` has been called."""
     semi_sync_role: str | None = None
     """On MySQL, `semi_sync.ROLE` as of the first `ask_primary`; None before that."""
     deadline_s: float | None = None
@@ -265,6 +267,7 @@ class Database(ABC):
 
     async def do(self, work: Work) -> Any:
         """Run the work and return its result. Raises WrongUse if only one of it and the driver is async."""
+        self.has_begun_work = True
         answer = work(self.handle)
         if inspect.isawaitable(answer) == self.is_asynchronous:
             answer = await answer if self.is_asynchronous else answer

@@ -13,12 +13,14 @@ from .errors import NotReplicated
 
 _DATA_ERRORS: Final = frozenset({"DataError", "IntegrityError"})
 """The DB-API's exceptions for a value or a constraint."""
-_DATA_SQLSTATE: Final = re.compile("(22|23|44|45|P0)[0-9A-Z]{3}")
-"""Data exceptions, violations of constraints and of a view's check option, and what procedures raise."""
+_DATA_SQLSTATE: Final = re.compile("(21|22|23|44|45|P0)[0-9A-Z]{3}|54000")
+"""Too many rows, invalid values, violations of constraints and of a view's check option, what procedures
+raise, and a value that is too large for PostgreSQL or its index."""
 _MYSQL_DATA_CODES: Final = frozenset(
     {
         *(1292, 1365, 1416, 1690, 3140),  # an invalid date, geometry or JSON; a division by zero; an overflow
         *(1369, 3819, 4025),  # a view's check option, and a check constraint in MySQL and in MariaDB
+        1242,  # a subquery has several rows
         1644,  # SIGNAL
     }
 )
@@ -51,10 +53,18 @@ def _is_outage(database: Database, error: BaseException) -> bool:
         return True
     if (found := database.driver_error(error)) is None:
         return _is_failure_to_connect(error)
-    return _DATA_ERRORS.isdisjoint(kind.__name__ for kind in type(found).__mro__) and not any(
+    kinds, codes = {kind.__name__ for kind in type(found).__mro__}, database.error_codes(error)
+    if "ProgrammingError" in kinds and not any(map(_is_code_of_server, codes)):
+        return False  # the driver has refused the call, such as for a value that it cannot convert
+    return _DATA_ERRORS.isdisjoint(kinds) and not any(
         _DATA_SQLSTATE.fullmatch(code) if isinstance(code, str) else code in _MYSQL_DATA_CODES
-        for code in database.error_codes(error)
+        for code in codes
     )
+
+
+def _is_code_of_server(code: int | str) -> bool:
+    """Return whether this is a SQLSTATE or a number of MySQL. Drivers put their text in the same place."""
+    return bool(re.fullmatch("[0-9A-Z]{5}", code)) if isinstance(code, str) else code > 0
 
 
 def _is_failure_to_connect(error: BaseException) -> bool:

@@ -190,7 +190,7 @@ async def test_rabbitmqs_headers(broker: Broker) -> None:
     named = aio_pika.Message(b"1", headers={"id": 7, "message-key": "ann", "type": "sold"})
     await publish(broker, named, aio_pika.Message(b"2", message_id="b"))
     async with reader.subscribe():
-        first, second = await take(reader, 2)
+        first, second = map(reader.identify, await take(reader, 2))
     assert first == Record(b"7", b"ann", b"1", {"type": "sold"})
     assert "no readable header 'id'" in second.problem
 

@@ -243,7 +243,8 @@ class Consumer(Relay):
             return await delivery.deliver(message)
         if self._handler:
             return await self._handler.deliver(message)
-        return [each._replace(is_outage=not each.was_sent) for each in await delivery.deliver(message)]
+        [result] = await delivery.deliver(message)
+        return [result._replace(verdict=Verdict.DEFERRED) if result.is_outage else result]
 
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]

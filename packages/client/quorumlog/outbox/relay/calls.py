@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from ..._protocol.answers import DATABASE_FAILURE, UNCLEAR, UNCLEAR_ADVICE
+from ..._protocol.answers import DATABASE_FAILURE, DATABASE_OUTAGE, UNCLEAR, UNCLEAR_ADVICE
 from ..._protocol.headers import merged
 from ..._protocol.redaction import redact, redact_url, secrets_of
 from ..._protocol.signing import signature_headers
@@ -16,7 +16,7 @@ from ...nodes import message_of
 from ..brokers.interface import Transport
 from ..results import SUCCESS, AttemptResult, Verdict, failed
 from ..reversals import describe, reversal_headers
-from ..table import ASKING, REVERSING, Message
+from ..table import ASKING, REVERSING, WAITING, Message
 from .credentials import Credentials
 from .fairness import DELIVERIES_MAX
 
@@ -66,10 +66,13 @@ class Calls(Transport):
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
         said = UNCLEAR_ADVICE if found == UNCLEAR else message_of(reply)
+        is_outage = not reply.was_sent
         if reply.status == 503 and said.startswith(DATABASE_FAILURE):
-            result = Verdict.DEFERRED
+            # During the work, only a second attempt tells an outage from an error of this message.
+            result, is_outage = Verdict.DEFERRED, message.is_new or said.startswith(DATABASE_OUTAGE)
         text = redact(said, secrets_of(self._credentials.headers_for(url), [url]))
-        return AttemptResult(result, f"{redact_url(url)}: {status}{text}", reply.was_sent, refusal=text)
+        reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING
+        return AttemptResult(result, reason, reply.was_sent, refusal=text, is_outage=is_outage)
 
 
 def _call(message: Message) -> tuple[str, str, str, str]:

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import time
 from collections import OrderedDict
 from collections.abc import Sequence
 from heapq import nsmallest
@@ -109,6 +110,9 @@ class Partitions:
         """Rows that were due and the oldest of their keys, by partition. They are only hints."""
         self._has_retried: set[str] = set()
         """Where the last run was a failed retry. New messages go next there, or retries could starve them."""
+        self._retry_at = 0.0
+        """Until then it begins no retry: for as long as the last one has taken, if that has failed."""
+        self._claimed_at = 0.0
         self._count = 1
         self._run: Run | None = None
         self._results: Sequence[AttemptResult] = ()
@@ -140,10 +144,12 @@ class Partitions:
         if self._run is None or self._run.first is None or self._run.first.number != first.number:
             return False
         self._run, self._results, partition = self._run._replace(first=first), results, self._run.partition
-        self._count = min(max(2 * len(results), self._count // 2), MESSAGES_MAX)
-        self._has_retried.discard(partition)
-        if not first.is_new and results[0].verdict is not Verdict.SUCCEEDED:
+        if first.is_new or results[0].verdict is Verdict.SUCCEEDED:
+            self._has_retried.discard(partition)
+            self._count = min(max(2 * len(results), self._count // 2), MESSAGES_MAX)
+        else:
             self._has_retried.add(partition)
+            self._retry_at = 2 * time.monotonic() - self._claimed_at
         attempted = _messages(first)[: len(results)]
         self._due.setdefault(partition, set()).difference_update(each.number for each in attempted)
         self._due.move_to_end(partition)  # it stays even without a hint, since it may have grown meanwhile
@@ -166,7 +172,7 @@ class Partitions:
         if self._results:
             self._run, self._results = None, ()
         if run.first:
-            self._run = run
+            self._run, self._claimed_at = run, time.monotonic()
 
     async def claim(self, database: Database, partition: str, *, is_alone: bool = False) -> Run:
         """Claim the next run of a partition, if it has one. With `is_alone`, that has a single message."""
@@ -178,8 +184,10 @@ class Partitions:
             if saved := await _save(database, partition, stored, position):
                 await leases.postpone(database, self._candidate(current), INTERRUPTED, self._lease_s)
             return Run(partition, saved, has_more=True)
-        due = self._due.get(partition, set())
-        start = current.number if current else await self._next_skipped(database, partition, position)
+        due, may_retry = self._due.get(partition, set()), time.monotonic() >= self._retry_at
+        start = (
+            current.number if current else await self._next_skipped(database, partition, position, may_retry)
+        )
         count = 1 if is_alone else self._count
         skipped, chosen, stop = await self._plan(database, partition, position, start, count)
         is_exhausted = not start and (stop is not None or not skipped)
@@ -188,6 +196,8 @@ class Partitions:
         if stop and not chosen and stop.oldest_of_key <= position.cursor:
             # It waits for a skipped row, which the scanner of a large table may find only much later.
             chosen = (await self._plan(database, partition, position, stop.oldest_of_key, count)).chosen
+        if chosen and chosen[0].has_reason and not may_retry:
+            return Run(partition, stored)
         if chosen:
             return await self._lease(database, Run(partition, stored), position, chosen)
         if position != _parse(stored):
@@ -196,7 +206,7 @@ class Partitions:
         if not due:
             self._due.pop(partition, None)
         self._has_retried.discard(partition)
-        return Run(partition, stored, has_more=bool(due))
+        return Run(partition, stored, has_more=bool(due) and may_retry)
 
     async def _check(
         self, database: Database, partition: str, position: _Position
@@ -212,18 +222,20 @@ class Partitions:
         )
         return position._replace(current=0), found[0] if found else None
 
-    async def _next_skipped(self, database: Database, partition: str, position: _Position) -> int:
+    async def _next_skipped(
+        self, database: Database, partition: str, position: _Position, may_retry: bool
+    ) -> int:
         """Return the number of the row up to the cursor that has been due for longest; 0 if none is due."""
         due = self._due.get(partition, set())
         skipped = {each for each in due if each <= position.cursor}
         if not skipped or partition in self._has_retried:
             return 0
         found = await database.select(
-            f"SELECT due_unix_ms + 0, number FROM quorumlog_outbox WHERE number IN ({listed(skipped)})"  # noqa: S608
-            f" AND is_open + 0 = 1 AND due_unix_ms + 0 <= {now_ms():d}"
+            f"SELECT due_unix_ms + 0, number, reason = '' FROM quorumlog_outbox"  # noqa: S608
+            f" WHERE number IN ({listed(skipped)}) AND is_open + 0 = 1 AND due_unix_ms + 0 <= {now_ms():d}"
         )
-        due -= skipped - {number for _, number in found}
-        return int(min(found)[1]) if found else 0
+        due -= skipped - {number for _, number, _ in found}
+        return int(next((number for _, number, is_new in sorted(found) if is_new or may_retry), 0))
 
     async def _plan(
         self, database: Database, partition: str, position: _Position, start: int, count: int
