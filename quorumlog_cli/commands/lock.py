@@ -27,8 +27,8 @@ Wait until nobody else has the lock NAME, take it, print its key and its fencing
 interrupted. `etcdctl lock` uses the same locks.
 
 With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock when it ends. It finds the token
-in its environment, as QUORUMLOG_LOCK_TOKEN. If this command is interrupted or loses the lock, it first ends
-PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
+in its environment, as QUORUMLOG_LOCK_TOKEN. If this command is interrupted or loses the lock, or a signal
+ends PROGRAM, it first ends PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
 
 The token of each holder is larger than those of all holders before. Send it with every write to other
 systems, and let them reject smaller ones: a holder may be paused, and resume after somebody else has taken

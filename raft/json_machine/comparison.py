@@ -116,6 +116,8 @@ class Comparison(StateCheck):
         self._versions = VoterVersions()
         self._outnumbered: set[NodeId] = set()
         """The members that differed while a majority of the voters shared this state."""
+        self._equal: set[NodeId] = set()
+        """The members whose digest was the same when it was last compared."""
         self._is_trusted = False
         self._saved_history: DigestHistory | None = replica.history
         if replica.is_history_lost:
@@ -233,7 +235,7 @@ class Comparison(StateCheck):
         self._digests.reset()
         self._digests.is_urgent = True
         self.mismatched.clear()
-        self._outnumbered, self._is_trusted = set(), False
+        self._outnumbered, self._equal, self._is_trusted = set(), set(), False
         self._update_refusal()
 
     # Proposals
@@ -297,6 +299,7 @@ class Comparison(StateCheck):
             is_copy=replica.history.is_copy,
             matched=tuple(sorted(replica.history.matched)),
             knows_switch=True,
+            is_trusted=self._is_trusted,
         )
 
     def _forget_absent(self) -> None:
@@ -515,6 +518,7 @@ class Comparison(StateCheck):
         )
         stateless = {node_id for node_id, peer in self._peers.items() if not peer.has_state}
         self._replica.history = history._replace(disputers=history.disputers - stateless)
+        self._equal = (self._equal - digests.keys()) | equal.keys()
         self._outnumbered -= equal.keys()
         if self._core.membership.committed.has_quorum([self._core.node_id, *equal]):
             self._outnumbered |= history.disputers | (digests.keys() - equal.keys())
@@ -538,10 +542,17 @@ class Comparison(StateCheck):
     def _admit_reads(self) -> None:
         """Serve no read while a voter has another state, and no majority has shared this one. At first they
         only wait, since the digests that settle it may be about to arrive."""
-        is_readable = self._replica.history.disputers <= self._outnumbered or self._is_trusted
+        is_readable = self._replica.history.disputers <= self._outnumbered or self._has_trusted_state
         is_refused = not is_readable and self._dispute_ticks > self._lifetime_ticks
         self._reads.refusal = partial(StateDisputed, self._dispute) if is_refused else None
         self._reads.limit_to(self.confirmed_index if is_readable or is_refused else 0)
+
+    @property
+    def _has_trusted_state(self) -> bool:
+        """Whether an operator trusts this member, or one with the same state."""
+        return self._is_trusted or any(
+            self._peers[i].report.is_trusted for i in self._equal & self._peers.keys()
+        )
 
     def _look_for_trust(self) -> None:
         def found(is_trusted: object, _: BaseException | None) -> None:

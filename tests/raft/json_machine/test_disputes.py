@@ -162,6 +162,8 @@ async def test_only_the_trusted_side_is_sent_and_a_canary_inherits_no_trust(clus
         (cluster.directory / f"n{node_id}/state/trusted").touch()
     assert await cluster.read(4) == ["fire"]
     assert not (cluster.directory / "n4/state/trusted").exists()
+    await cluster.problem(4)
+    assert await cluster.read(4) == ["fire"], "it has the state of a trusted member"
 
 
 @slow

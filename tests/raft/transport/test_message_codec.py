@@ -123,6 +123,7 @@ MESSAGES = st.one_of(
         is_copy=st.booleans(),
         matched=st.tuples(IDS),
         knows_switch=st.booleans(),
+        is_trusted=st.booleans(),
     ),
     st.builds(m.TimeoutNow, **ENVELOPE),
     st.builds(

@@ -73,8 +73,7 @@ def main(arguments: Sequence[str], program: str) -> int:
         return 130
     except Exception as error:  # of any driver
         return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
-    if text := printed.getvalue():
-        sys.stdout.write(text)
+    print(printed.getvalue(), end="")
     return _complain(command, complaint, 1) if complaint else 0
 
 
