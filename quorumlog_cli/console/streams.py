@@ -41,18 +41,32 @@ class _Descriptor(io.FileIO):
             raise
 
 
+class _Unbuffered(io.BufferedWriter):
+    """A writer that passes everything on at once, and completes a short write."""
+
+    def write(self, data: Any) -> int:
+        count = super().write(data)
+        self.flush()
+        return count
+
+
 def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
     """Run a command that owns the process, and return its exit status: never 0 if output was lost.
 
-    Standard output gets a buffer even with PYTHONUNBUFFERED. Without one, Python drops the rest of a short
-    write, as on a disk that fills up, and reports nothing.
+    With PYTHONUNBUFFERED, Python itself drops the rest of a short write, as on a disk that fills up, and
+    reports nothing.
     """
     if (given := sys.stdout) is None:
         return run()
     descriptor = _Descriptor(given.fileno(), "w", closefd=False)
-    is_prompt = bool(given.line_buffering or getattr(given, "write_through", False))
+    is_unbuffered = bool(getattr(given, "write_through", False))
+    writer = (_Unbuffered if is_unbuffered else io.BufferedWriter)(descriptor)
     sys.stdout = checked = io.TextIOWrapper(
-        io.BufferedWriter(descriptor), given.encoding, given.errors, line_buffering=is_prompt
+        writer,
+        given.encoding,
+        given.errors,
+        line_buffering=bool(given.line_buffering),
+        write_through=is_unbuffered,
     )
     try:
         status = run()
