@@ -75,7 +75,7 @@ async def test_a_member_catches_up_in_the_middle_of_a_compaction(tmp_path, older
         await outputs[2].wait(INSTALLED)
         await verify_all(cluster, filler)
         fallbacks = sum(output.count("instead of a checkpoint") for output in outputs)
-        assert fallbacks == (older == "receiver")
+        assert fallbacks == 0
 
         async with Client([cluster.endpoints[2]], timeout_s=60) as client:
             await client.compact(filler.revision, physical=True)
