@@ -28,7 +28,7 @@ from .databases import (
     transact,
     use,
 )
-from .databases.outages import is_outage
+from .databases.outages import is_fault_of_database
 from .databases.prepared import ReadOnly, Unsupported
 from .errors import InvalidPayload, NotVerified, Refused
 from .io import run
@@ -299,7 +299,7 @@ def _use(
         try:
             return await answer(database)
         except Exception as error:
-            is_excused = is_outage(database, error)
+            is_excused = is_fault_of_database(database, error)
             raise
 
     def failure(error: Exception) -> Response:

@@ -16,7 +16,7 @@ from aiohttp.test_utils import TestServer
 from quorumlog import forget, outbox
 from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
-from quorumlog.outbox.relay import leases, partitions
+from quorumlog.outbox.relay import leases, partitions, runs, scanner
 from quorumlog.outbox.relay.calls import Calls
 from quorumlog.outbox.relay.poller import Poller
 from quorumlog.outbox.relay.scanner import Scanner
@@ -42,6 +42,10 @@ def mixed(count):
     """Orders with few keys, with their own keys, and without any. The keys sort against their order."""
     random = Random(count)
     return [record(n, key=random.choice([b"", b"a", b"b", b"k%d" % (999 - n)])) for n in range(count)]
+
+
+async def find_nothing(*_):
+    pass
 
 
 async def store(account, *records, **options):
@@ -220,8 +224,8 @@ async def test_a_row_without_a_partition_or_a_key_holds_up_nothing(account):
 
 @pytest.mark.usefixtures("no_retries")
 async def test_it_passes_many_rows_of_others_and_of_a_stuck_key(account, monkeypatch):
-    monkeypatch.setattr(partitions, "SCANNED_ROWS_MAX", 8)
-    monkeypatch.setattr(partitions, "PAGE_ROWS", 4)
+    monkeypatch.setattr(runs, "SCANNED_ROWS_MAX", 8)
+    monkeypatch.setattr(runs, "PAGE_ROWS", 4)
     await store(account, *orders(20, m0="fail"))
     for number in range(20, 24):
         account.store(["kafka://other"] * 20, state="sent", is_open=0, due_unix_ms=1 << 50)
@@ -232,9 +236,6 @@ async def test_it_passes_many_rows_of_others_and_of_a_stuck_key(account, monkeyp
 
 @pytest.mark.usefixtures("no_retries")
 async def test_a_key_that_an_operator_unblocks_does_not_wait_for_the_sweep(account, monkeypatch):
-    async def find_nothing(*_):
-        pass
-
     await consume(account, record(0, "fail"), record(1), record(2, key=b"bob"), left=2, function=account.pay)
     await store(account, record(3))
     outbox.drop(account.connect, "m0@account")
@@ -288,6 +289,15 @@ async def test_a_corrected_id_header_delivers_each_message_once(account, wrong, 
     await run(account, from_queue(message(1), message(3), id_header=right), 0, **options)
     assert (account.paid(), seen) == ([0, 1, 2, 3], {("m\udcff", "type"): 4})
     assert account.states() == ["sent"] * 4
+
+
+async def test_messages_that_were_skipped_as_unreadable_run_in_their_order(account, monkeypatch):
+    monkeypatch.setattr(scanner, "PAGE_ROWS", 2)  # it finds them in the order of their keys
+    unreadable = [record(n, key=b"k%d" % (9 - n), id=b"", headers={"id": f"m{n}"}) for n in range(8)]
+    await run(account, from_queue(*unreadable, record(8)), 8)
+    monkeypatch.setattr(Scanner, "find_oldest", find_nothing)
+    await run(account, from_queue(id_header="id"), 0)
+    assert account.paid() == [8, *range(8)]
 
 
 async def test_a_participant_gets_what_had_too_many_headers_for_a_function(account):

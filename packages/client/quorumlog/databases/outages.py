@@ -20,6 +20,7 @@ _MYSQL_DATA_CODES: Final = frozenset(
     {
         *(1292, 1365, 1416, 1690, 3140),  # an invalid date, geometry or JSON; a division by zero; an overflow
         *(1369, 3819, 4025),  # a view's check option, and a check constraint in MySQL and in MariaDB
+        1411,  # an invalid argument of a function
         1242,  # a subquery has several rows
         1644,  # SIGNAL
     }
@@ -29,12 +30,12 @@ _DRIVERS: Final = ("asyncpg", "sqlalchemy.pool")
 """The modules that raise errors of their own, or the operating system's, if they get no connection."""
 
 
-def is_outage(database: Database, error: BaseException) -> bool:
+def is_fault_of_database(database: Database, error: BaseException) -> bool:
     """Return whether the database has led to an exception, through an error that is not about the data.
 
     Such are a lost connection, a lock or statement timeout, a full disk, and also a missing column.
     """
-    return database.is_closed() or any(_is_outage(database, each) for each in causes(error))
+    return database.is_closed() or any(_is_fault_of_database(database, each) for each in causes(error))
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -46,7 +47,7 @@ def causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _is_outage(database: Database, error: BaseException) -> bool:
+def _is_fault_of_database(database: Database, error: BaseException) -> bool:
     if isinstance(error, NotReplicated) or is_conflict(database, error):
         return True
     if getattr(error, "connection_invalidated", False):  # SQLAlchemy's

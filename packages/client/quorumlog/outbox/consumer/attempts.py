@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
 from ...databases import Database, WrongUse
-from ...databases.outages import is_outage
+from ...databases.outages import is_fault_of_database
 from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
@@ -153,7 +153,7 @@ class Series:
         return SUCCESS
 
     def _failure(self, database: Database, error: Exception) -> AttemptResult:
-        is_of_database = is_outage(database, error)
+        is_of_database = is_fault_of_database(database, error)
         # A mistake in the program's use of its database is no reason to give a message up either.
         if self._is_called and not is_of_database and not isinstance(error, WrongUse):
             return self._function.failure(error, Verdict.FAILED)

@@ -29,7 +29,7 @@ from ...databases.statements import listed
 from ...transactions import new_gid
 from ..brokers.interface import Record
 from ..destinations import PAYLOAD_BYTES_MAX
-from ..metadata import Metadata
+from ..metadata import Metadata, partition_in
 from ..names import (
     CONSUMER_SCHEME,
     UNREADABLE_URL,
@@ -40,6 +40,7 @@ from ..names import (
     without_consumer,
 )
 from ..relay.leases import check_table
+from ..relay.partitions import rewind
 from ..table import Message, insert, now_ms, trace_metadata
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
@@ -145,7 +146,7 @@ class Inbox(NamedTuple):
         await database.limit_lock_waits()
         is_unreadable = f"is_open + 0 = 1 AND url = '{UNREADABLE_URL}'"
         query = f"SELECT number, id, check_back FROM quorumlog_outbox WHERE number IN ({listed(numbers)})"  # noqa: S608
-        ids = []
+        ids, partitions = [], set[str]()
         for number, old_id, check_back in sorted(await database.select(f"{query} AND {is_unreadable}")):
             entry = await self._kept_entry(database, number, Metadata.parse(check_back))
             if entry is None or entry.problem:
@@ -157,8 +158,11 @@ class Inbox(NamedTuple):
                 continue  # an operator has dropped it, or another process has read it
             if row["id"] == old_id or await record_received(database, [entry.message_id], self.name):
                 ids.append(str(row["id"]))
+                partitions.add(partition_in(str(row["check_back"])))
             else:
                 await database.execute("DELETE FROM quorumlog_outbox WHERE number = ?", number)
+        for partition in sorted(partitions - {""}):
+            await rewind(database, partition)
         return ids
 
     async def _kept_entry(self, database: Database, number: int, metadata: Metadata) -> Entry | None:
