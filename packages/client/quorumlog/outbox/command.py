@@ -73,7 +73,8 @@ def main(arguments: Sequence[str], program: str) -> int:
         return 130
     except Exception as error:  # of any driver
         return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
-    print(printed.getvalue(), end="")
+    if sys.stdout is not None:  # the caller may have closed it
+        sys.stdout.write(printed.getvalue())
     return _complain(command, complaint, 1) if complaint else 0
 
 
