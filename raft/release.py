@@ -1,0 +1,26 @@
+"""The release number, and the rule for which releases work together (ADR 0058).
+
+A release works with the previous minor release and the next one, and with no other. Members name their
+release in the peer handshake, the coordinator's executors in their heartbeats, and workers in their polls.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+RELEASE: Final = 13
+"""The minor version of this release."""
+UNNUMBERED: Final = 12
+"""The last release that names no number. A process that names none counts as this one."""
+OUTDATED: Final = 9
+"""Stands for the release of a process that names no number, but lacks an ability that `UNNUMBERED` has."""
+
+
+def why_incompatible(who: str, release: int) -> str | None:
+    """Return why this release cannot work with `who`, a process of `release`, or None if it can. `release` is
+    0 if the process names none. The caller adds what to do."""
+    release = release or UNNUMBERED
+    if abs(release - RELEASE) <= 1:
+        return None
+    theirs = f"0.{release} or earlier" if release <= UNNUMBERED else f"0.{release}"
+    return f"{who} runs release {theirs}, but 0.{RELEASE} works only with 0.{RELEASE - 1} to 0.{RELEASE + 1}"
