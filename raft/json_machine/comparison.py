@@ -264,8 +264,6 @@ class Comparison(StateCheck):
         replica = self._replica
         if replica.state_version == replica.version or self._is_voter:
             return replica.version
-        for node_id in self._parts.transport.stats.legacy_peers:
-            self._versions.record(node_id, None)
         membership = self._core.membership.committed
         version = self._versions.of_majority(membership, needs_all=not self._has_met_others)
         return None if version is None else max(version, replica.state_version)
@@ -277,7 +275,6 @@ class Comparison(StateCheck):
 
     def _report(self, to: NodeId, next_digest_index: LogIndex) -> StateReport:
         replica, peer, has_state = self._replica, self._peers.get(to), not self._snapshots.is_lost
-        votes = peer is not None and peer.votes
         saved = self._saved.after(peer.vote.decided_index) if peer is not None else self._saved
         decided_index = min(replica.vote.decided_index, saved.compare(replica.vote.outcomes).same_index)
         digest_index, digest = self._digests.last
@@ -286,8 +283,7 @@ class Comparison(StateCheck):
             to,
             self._core.term,
             self.confirmed_index if has_state else replica.applied_index,
-            # A member of release 0.6.0 yields to any success, so it must not learn of a learner's.
-            replica.outcomes.encode() if not votes and has_state and self._is_voter else (),
+            (),
             digest_index if digest else 0,
             digest,
             next_digest_index,
@@ -384,24 +380,10 @@ class Comparison(StateCheck):
         return copy_unanimous(own, applying or [vote.outcomes for vote in votes.values()])
 
     def _others_votes(self) -> tuple[dict[NodeId, Vote], set[NodeId]]:
-        """Return the votes of the other voters, and the voters that count as agreeing because they cast none.
-
-        A voter of release 0.6.0 reports its outcomes late, and yields to any voter's success. So its report
-        counts as a vote only if it contradicts this member, and will not be given up.
-        """
-        transport, outcomes = self._parts.transport, self._replica.vote.outcomes
-        older = transport.stats.legacy_peers
-        votes, assenting = {}, set(older & transport.connected()) if older else set()
-        for node_id, peer in self._voters().items():
-            if peer.votes:
-                votes[node_id] = peer.vote
-                continue
-            index = outcomes.compare(peer.vote.outcomes).different_index
-            if index and not (self._is_voter and peer.vote.outcomes.has_failed(index)):
-                votes[node_id] = peer.vote
-            else:
-                assenting.add(node_id)
-        return votes, assenting - votes.keys()
+        """Return the votes of the other voters, and those that count as agreeing because they cast none."""
+        voters = self._voters()
+        votes = {node_id: peer.vote for node_id, peer in voters.items() if peer.votes}
+        return votes, voters.keys() - votes.keys()
 
     def _contradictions(self) -> dict[NodeId, LogIndex]:
         """Return the voters whose vote contradicts this member's, each with the first such command."""
@@ -694,7 +676,7 @@ class Comparison(StateCheck):
         """Return the members that may be asked for their state now."""
         if self._rebuild_ticks is None or self._ticks < self._rebuild_ticks:
             return []
-        voting = {node_id for node_id, peer in self._peers.items() if peer.has_state or peer.votes}
+        voting = {node_id for node_id, peer in self._peers.items() if peer.votes}
         unknown = self._voter_ids - voting - {self._core.node_id} if self._has_met_others else ()
         return sorted(self._sound_voters() or unknown)
 
@@ -720,4 +702,4 @@ class Comparison(StateCheck):
             self._snapshots.installer.keep_state()
             self._rebuild_ticks = 0
         elif self._leader_ticks >= self._period_ticks:
-            self._rebuild_ticks = 0  # members of releases up to 0.5.0 send no reports
+            self._rebuild_ticks = 0  # a state machine of another kind reports no state

@@ -1,4 +1,4 @@
-"""What another member's StateReport says, whichever release has sent it."""
+"""What another member's StateReport says."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class Peer(NamedTuple):
 
     @property
     def votes(self) -> bool:
-        """False for a member of release 0.6.0, and for one whose state machine is not a JsonMachine."""
+        """False for a member whose state machine is not a JsonMachine."""
         return bool(self.report.vote)
 
     @property
     def has_state(self) -> bool:
-        return self.report.has_state if self.votes else bool(self.report.failures)
+        return self.report.has_state
 
     @property
     def can_apply(self) -> bool:
@@ -41,4 +41,4 @@ def vote_in(report: StateReport) -> Vote:
     if report.vote:
         last_index, decided_index, *failures = report.vote
         return Vote(Outcomes.decode(failures, last_index), min(decided_index, last_index))
-    return Vote(Outcomes.decode(report.failures, report.applied_index)) if report.failures else Vote()
+    return Vote()

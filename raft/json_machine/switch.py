@@ -1,11 +1,11 @@
 """When a cluster begins to roll back the commands that it refuses (ADR 0041).
 
-Releases up to 0.12.0 keep what a refused command has changed. So that their logs replay as they did, and
-their members agree with later ones, a cluster does the same until its log has the entry SWITCH. That is
-proposed once all members report that they know it, and before the next command. A learner that has never
-run delays nobody.
+Until its log has the entry SWITCH, a cluster keeps what a refused command has changed. So stored logs replay
+as they did, and members of the previous release, which never roll a refusal back, agree with the others. The
+entry is proposed once all members report that they know it, and before the next command. A learner that has
+never run delays nobody.
 
-A member of those releases that comes later cannot differ: it stops at that entry, and reads no later image.
+A member that does not know the entry and comes later cannot differ: it stops there, and reads no later image.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Switch:
         if self._appended_term == core.term or not core.leader:
             return True
         members, connected = parts.members.effective, parts.transport.connected()
-        if parts.transport.stats.legacy_peers or not all(self._knows.get(i, True) for i in members):
+        if not all(self._knows.get(i, True) for i in members):
             return True
         started = {i for i, m in members.items() if not m.is_learner or m.incarnation or i in connected}
         silent = started - self._knows.keys() - {core.node_id}

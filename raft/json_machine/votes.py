@@ -114,7 +114,7 @@ def count_votes(
     breaks_ties: bool = True,
 ) -> Vote:
     """Return `own` with the index up to which the voters' `saved` records decide it. `assenting` are voters
-    that do not vote on outcomes, such as those of older releases. They count as agreeing."""
+    that do not vote on outcomes, since their state machine is of another kind. They count as agreeing."""
     support = _support(own.outcomes, saved) | dict.fromkeys(assenting, own.outcomes.last_index)
     index = max(own.decided_index, membership.quorum_index(support))
     if breaks_ties and own.outcomes.has_failed(index + 1):
