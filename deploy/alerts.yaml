@@ -27,7 +27,7 @@ groups:
         for: 1m
         annotations: {summary: "{{ $labels.instance }} has damage that it cannot repair now. See quorumlog doctor"}
       - alert: TwoClusters
-        expr: max by (job) (quorumlog_peer_outsider{kind!="copy"}) == 1
+        expr: max by (job) (quorumlog_peer_outsider{kind=~"other_cluster|other_founding"}) == 1
         annotations: {summary: "A member has met another cluster at a peer's address. Delete nothing, and see quorumlog doctor"}
       - alert: NoSpace
         expr: max by (job) (quorumlog_no_space) > 0

@@ -30,6 +30,13 @@ _FINDINGS: Final[Mapping[OutsiderKind, Finding]] = {
         f"{_CHOOSE}",
         Section.TWO_CLUSTERS,
     ),
+    OutsiderKind.OTHER_RELEASE: Finding(
+        "",
+        "members are refused, because their releases are too far apart",
+        "A release works only with the previous one. Stop all members of the older release, and start them "
+        "with the newer one.",
+        Section.UPGRADE,
+    ),
     OutsiderKind.COPY: Finding(
         "",
         "a copy of a member's data directory was started, and refused",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -69,7 +70,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
     store.has_space, store.spare_bytes = has_space_for_snapshot, reserve.spare_bytes
     store.is_lost |= run.aside.is_state_discarded and not store.applied_index
     node = await Node.start(
-        _node_config(config, directory),
+        _node_config(config, directory, run.outdated),
         store,
         directory=directory,
         wrap_transport=partial(_wrap_transport, run),
@@ -149,7 +150,7 @@ def _own_flush_bytes(bytes_max: int, directory: DataDirectory) -> int:
     return bytes_max * FLUSH_PERCENTS[rank % len(FLUSH_PERCENTS)] // 100
 
 
-def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
+def _node_config(config: ServeConfig, directory: DataDirectory, outdated: set[NodeId]) -> NodeConfig:
     identity = directory.identity
     members: dict[NodeId, InitialMember] = dict(directory.members)
     tick_s = config.heartbeat_interval_ms / HEARTBEAT_TICKS / 1000
@@ -159,7 +160,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory) -> NodeConfig:
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
         members=members,
-        transport=transport_options(config),
+        transport=replace(transport_options(config), outdated=outdated),
         founds_by_majority=config.allows_missing,
         detects_second_cluster=has_founded(directory),
         peer_urls=config.advertise_peer_urls,

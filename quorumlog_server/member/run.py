@@ -54,6 +54,8 @@ class Run:
         self.fatal: BaseException | None = None
         self.faults: FaultyTransport | None = None
         """None without --enable-fault-injection: then nothing stands between the node and its network."""
+        self.outdated: set[int] = set()
+        """The members that the transport refuses unless they name their release (outdated.py)."""
         self._is_stopping = False
         self._waits_end_s = math.inf
 

@@ -16,7 +16,6 @@ class Refusal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REFUSAL_WRONG_RECEIVER: _ClassVar[Refusal]
     REFUSAL_UNKNOWN_SENDER: _ClassVar[Refusal]
     REFUSAL_INCARNATION: _ClassVar[Refusal]
-    REFUSAL_SUPERSEDED: _ClassVar[Refusal]
     REFUSAL_REMOVED: _ClassVar[Refusal]
     REFUSAL_EMPTY: _ClassVar[Refusal]
     REFUSAL_NOT_LEADER: _ClassVar[Refusal]
@@ -38,7 +37,6 @@ REFUSAL_CLUSTER_ID: Refusal
 REFUSAL_WRONG_RECEIVER: Refusal
 REFUSAL_UNKNOWN_SENDER: Refusal
 REFUSAL_INCARNATION: Refusal
-REFUSAL_SUPERSEDED: Refusal
 REFUSAL_REMOVED: Refusal
 REFUSAL_EMPTY: Refusal
 REFUSAL_NOT_LEADER: Refusal
@@ -60,7 +58,7 @@ class PeerFrame(_message.Message):
     def __init__(self, handshake: _Optional[_Union[Handshake, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[PeerMessage, _Mapping]]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address", "answers_votes", "founding", "is_probe")
+    __slots__ = ("protocol_version", "cluster_id", "sender", "to", "incarnation", "run_id", "name", "addresses", "start", "receiver_start", "to_address", "answers_votes", "founding", "is_probe", "release")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -75,6 +73,7 @@ class Handshake(_message.Message):
     ANSWERS_VOTES_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
     IS_PROBE_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: int
     sender: int
@@ -89,7 +88,8 @@ class Handshake(_message.Message):
     answers_votes: bool
     founding: int
     is_probe: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ..., answers_votes: _Optional[bool] = ..., founding: _Optional[int] = ..., is_probe: _Optional[bool] = ...) -> None: ...
+    release: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., incarnation: _Optional[int] = ..., run_id: _Optional[int] = ..., name: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., start: _Optional[int] = ..., receiver_start: _Optional[int] = ..., to_address: _Optional[str] = ..., answers_votes: _Optional[bool] = ..., founding: _Optional[int] = ..., is_probe: _Optional[bool] = ..., release: _Optional[int] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
     __slots__ = ("refusal", "text", "incarnation", "run_id", "start", "receiver_start", "founding")

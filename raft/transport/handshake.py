@@ -14,11 +14,13 @@ for the whole stream. These are the refusals, in the order in which they are che
                         whichever member it has meant to dial.
     unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer
                         (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
+    release             The sender's release is too far from the receiver's (raft/release.py). It dials
+                        forever. Its messages travel only on its own streams, so it can neither vote nor
+                        write.
     incarnation         The sender's data directory is not the one that the receiver has seen under
                         this id: its disk was wiped or replaced, and its votes are lost. Fatal to the
                         sender, since it could vote twice in a term (known bug 11).
-    copy                Another process is this member (copies.py). Releases up to 0.6.0 instead refuse the
-                        older of two processes as *superseded*, which is fatal to it.
+    copy                Another process is this member (copies.py).
 
 Cluster ids derive from the settings, so members that all start without their disks found a cluster with the
 old id. The *founding mark* tells the two apart. It is the checksum of the log's first entry, which contains
@@ -29,7 +31,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 from typing import Final, TypeAlias
 
@@ -37,6 +39,7 @@ import ngrpc
 from raft.core.errors import MemberRemoved
 from raft.core.types import NodeId
 from raft.pb import peer_pb2 as pb
+from raft.release import OUTDATED, why_incompatible
 from raft.transport import codec
 from raft.transport.codec import HandshakeReply
 from raft.transport.interface import IdentityRefused, Peer, SecondCluster, TransportStats
@@ -47,9 +50,6 @@ from raft.transport.unlisted_peers import UnlistedPeers
 PROBE_TIMEOUT_S: Final = 1.0
 """How long a member's address may take to say who answers there. A member that has moved waits this long if
 its old machine is gone."""
-
-UNKNOWN_RUN_ID: Final = -1
-"""Stands for the run id of a process that has not named it."""
 
 Call: TypeAlias = ngrpc.ClientCall
 Context: TypeAlias = ngrpc.ServerContext
@@ -75,6 +75,10 @@ KEEP_BOTH: Final = (
 OTHER_FOUNDING: Final = (
     "it belongs to another cluster, which has the same id but was founded separately, as happens when "
     f"members start without their volumes. {KEEP_BOTH}"
+)
+
+UPGRADE_TOGETHER: Final = (
+    "What to do: stop all members of the older release, and start them with the newer one"
 )
 
 CheckPeer = Callable[[NodeId, int], bool]
@@ -172,8 +176,7 @@ class Handshaker:
         return reply
 
     async def identify(self, node_id: NodeId, incarnation: int, address: str) -> int:
-        """Implements `Identify` (copies.py). The probe opens a pipe, because every release answers that with
-        its run id, and it replaces no stream."""
+        """Implements `Identify` (copies.py). The probe opens a pipe, because that replaces no stream."""
         hello = replace(self._hello(node_id, address), is_probe=True)
         async with channel_to(address, self._options) as channel:
             call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
@@ -183,8 +186,6 @@ class Handshaker:
                 return 0
             finally:
                 call.cancel()
-        if node_id == self._own.node_id and reply.refusal == pb.REFUSAL_UNKNOWN_SENDER:
-            return UNKNOWN_RUN_ID  # so releases up to 0.6.0 answer a sender that has their own id
         return reply.run_id if not reply.refusal and reply.incarnation == incarnation else 0
 
     def _hello(self, to: NodeId, address: str) -> codec.Handshake:
@@ -199,7 +200,6 @@ class Handshaker:
             name=own.name,
             addresses=own.addresses,
             to_address=address,
-            answers_votes=True,
         )
 
 
@@ -225,8 +225,6 @@ def _error_of(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
     match refusal.refusal:
         case pb.REFUSAL_INCARNATION:
             return IdentityRefused(f"{peer} refuses this member: {_OTHER_DISK_ADVICE}")
-        case pb.REFUSAL_SUPERSEDED:
-            return IdentityRefused(f"{peer} refuses this member: {refusal.text}")
         case pb.REFUSAL_REMOVED:
             return MemberRemoved(
                 f"this member was removed from the cluster, says {peer}. To have it back, keep its data "
@@ -271,8 +269,11 @@ class Admission:
         unlisted: UnlistedPeers,
         check_peer: CheckPeer,
         founding: Callable[[], int] = lambda: 0,
+        outdated: Container[NodeId] = (),
     ) -> None:
+        """`outdated` is that of TransportOptions."""
         self._own = own
+        self._outdated = outdated
         self._unlisted = unlisted
         self._check_peer = check_peer
         self._founding = founding
@@ -312,6 +313,9 @@ class Admission:
             if fault is not None:
                 text = f"{hello.sender:x} is not a member of this cluster, {fault}"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
+        release = hello.release or (OUTDATED if hello.sender in self._outdated else 0)
+        if why := why_incompatible(f"member {hello.name or format(hello.sender, 'x')}", release):
+            return HandshakeReply(pb.REFUSAL_PROTOCOL_VERSION, f"{why}. {UPGRADE_TOGETHER}")
         if not self._check_peer(hello.sender, hello.incarnation):
             return HandshakeReply(pb.REFUSAL_INCARNATION, _OTHER_DISK_ADVICE)
         return None

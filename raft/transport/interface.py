@@ -174,10 +174,8 @@ class TransportStats:
     unreached: dict[NodeId, str] = field(default_factory=dict)
     """Peers that get no messages from this member now, each with the reason. One that has only just stopped
     responding is not among them yet."""
-    legacy_peers: set[NodeId] = field(default_factory=set)
-    """Peers whose latest stream to this member came from release 0.6.0 or an earlier one."""
     outsiders: Outsiders = field(default_factory=Outsiders, compare=False)
-    """Copies of members, and members of other clusters, that this one has met."""
+    """Copies of members, and members of other clusters or incompatible releases, that this one has met."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +211,7 @@ class ClusterDescription:
     is_founding: bool = False
     """Whether the answering member is an initial member that has neither a term nor an entry yet."""
     leader: NodeId = field(default=NO_NODE, compare=False)
-    """The leader, as far as the answering member knows. Releases before 0.7.0 name none."""
+    """The leader, as far as the answering member knows."""
     applied_index: int = field(default=0, compare=False)
     """That of the answering member."""
     state_bytes: int = field(default=0, compare=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -129,6 +129,10 @@ class TransportOptions:
 
     tls: PeerTls | None = None
     """Either all members of a cluster use TLS, or none."""
+
+    outdated: Container[NodeId] = ()
+    """Members that are known to have run a release too old for this one. They are refused unless they name
+    their release (raft/release.py). The contents may change at any time."""
 
     def client_arguments(self) -> list[tuple[str, int]]:
         return [

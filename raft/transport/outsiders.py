@@ -1,5 +1,6 @@
 """Records the outsiders that this member has met in handshakes: copies of members, and members of another
-cluster. They are refused, and do no harm here. But clients may reach them, so an operator must know."""
+cluster or of an incompatible release. They are refused, and do no harm here. But clients may reach them, so
+an operator must know."""
 
 from __future__ import annotations
 
@@ -27,6 +28,8 @@ class OutsiderKind(Enum):
     """Its cluster has another id."""
     OTHER_FOUNDING = "other_founding"
     """Its cluster has this one's id, but was founded separately."""
+    OTHER_RELEASE = "other_release"
+    """Its release is too far from this member's."""
 
     @property
     def description(self) -> str:
@@ -37,12 +40,14 @@ _DESCRIPTIONS: Final[Mapping[OutsiderKind, str]] = {
     OutsiderKind.COPY: "runs with a copy of that member's data directory",
     OutsiderKind.OTHER_CLUSTER: "belongs to another cluster",
     OutsiderKind.OTHER_FOUNDING: "belongs to another cluster, which was founded with the same settings",
+    OutsiderKind.OTHER_RELEASE: "runs a release that is too far from this one",
 }
 
 LISTED_S: Final[Mapping[OutsiderKind, float]] = {
     OutsiderKind.COPY: 600.0,
     OutsiderKind.OTHER_CLUSTER: 10.0,
     OutsiderKind.OTHER_FOUNDING: 10.0,
+    OutsiderKind.OTHER_RELEASE: 10.0,
 }
 """How long one is listed after its last handshake. Members dial every second, but a copy stops at once."""
 

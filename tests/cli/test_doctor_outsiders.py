@@ -27,6 +27,7 @@ def having_met(kind: OutsiderKind, **status):
     ("kind", "section", "is_urgent"),
     [
         (OutsiderKind.OTHER_CLUSTER, Section.TWO_CLUSTERS, True),
+        (OutsiderKind.OTHER_RELEASE, Section.UPGRADE, True),
         (OutsiderKind.OTHER_FOUNDING, Section.TWO_CLUSTERS, True),
         (OutsiderKind.COPY, Section.COPIES, False),
     ],

@@ -46,6 +46,7 @@ HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
         ({"quorumlog_state_corrupt{": "1x20"}, ["StateDamaged"]),
         ({'quorumlog_peer_outsider{kind="other_founding",': "1x20"}, ["TwoClusters"]),
         ({'quorumlog_peer_outsider{kind="copy",': "1x20"}, []),
+        ({'quorumlog_peer_outsider{kind="other_release",': "1x20"}, []),
         ({NO_SPACE: "0x19 1"}, ["NoSpace"]),
         ({MET: "1x17 0x2"}, ["AckPolicyUnmet"]),
         ({MET: "1x19 0", SYNC: "1x19 0"}, []),
