@@ -17,14 +17,13 @@ ORIGIN: Final = struct.Struct("<QQ")
 ORIGIN_BYTES: Final = ORIGIN.size
 
 VERSION_SHIFT: Final = 48
-"""The bits of the sequence field from this one on hold the command's version (JsonMachine), or 0. Members of
-older releases ignore them, since they read only their own sequence numbers."""
+"""The bits of the sequence field from this one on hold the command's version (JsonMachine), or 0."""
 SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
 VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
 SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
 """The data of the entry from which on a JsonMachine rolls back refused commands (json_machine/switch.py).
-Releases up to 0.12.0 take it for a command of too high a version, and stop. No later one passes it on."""
+The previous release takes it for a command of too high a version, and stops. No state machine is given it."""
 
 
 def version_of(data: bytes) -> int:

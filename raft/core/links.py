@@ -79,7 +79,7 @@ class Links:
         reported = self._reports.get(voter)
         if reported is None:
             return None
-        # These have only just returned, or run a release up to 0.5.0, which answers no probe.
+        # These have only just returned, and have answered no probe yet.
         unknown = (member for member in leadership.heard() if self._reports.get(member) is None)
         return reported | {voter, self._core.node_id, *filter(leadership.is_responsive, unknown)}
 

@@ -8,9 +8,8 @@
 Numbers are little-endian, and the ids of a set are in rising order: each Membership has exactly one form. All
 faults are ValueError.
 
-The lowest version that can represent the configuration is written, so that release 0.1.0, which knows
-versions 1 and 2, can read the log if possible. It refuses other versions: otherwise it would commit or
-acknowledge what the policy forbids, or skip commands.
+The lowest version that can represent the configuration is written. Stored configurations are compared as
+bytes, so that must not change.
 """
 
 from __future__ import annotations

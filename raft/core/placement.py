@@ -57,7 +57,7 @@ class LeaderReason(IntEnum):
     """Why the leader of a term was elected. On the wire: never renumber."""
 
     UNKNOWN = 0
-    """The leader has not said it yet, or one of the members runs a release up to 0.4.0."""
+    """The leader has not said it yet."""
     START = 1
     TIMEOUT = 2
     GONE = 3

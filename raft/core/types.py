@@ -129,8 +129,7 @@ class Membership:
     ack: AckSettings = NO_ACKS
     command_kinds: tuple[int, ...] = ()
     """Kinds of commands that the log may contain although the application's first release did not know them,
-    in rising order. The application chooses the numbers, and none is ever taken back. Release 0.1.0 cannot
-    read such a configuration, so it cannot skip a command."""
+    in rising order. The application chooses the numbers, and none is ever taken back."""
 
     def __post_init__(self) -> None:
         if self.learners & (self.voters | self.voters_outgoing):
@@ -210,7 +209,7 @@ class MembershipChange:
     is_strict: bool = True
     """Refuse the change if the voters that are heard from would be no majority after it."""
     retires: frozenset[NodeId] = frozenset()
-    """Ids of non-members to add to the removed ones. A leader of release 0.8.0 ignores forwarded ones."""
+    """Ids of non-members to add to the removed ones."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,5 @@
 """The digest of a state, computed in steps of a few milliseconds, so that the event loop can run between
-them. Members of all releases compare it, so the formula must not change:
+them. Members compare it during upgrades too, so the formula must not change:
 
 * A state that JSON can represent is hashed as its JSON.
 * In any other state, each container is replaced by `[type, hash of its members]`, and a reference to a

@@ -1,7 +1,7 @@
 """Encodes the state of a JsonMachine, so that a restart finds the same types and the same shared references.
 
-A state that survives a round trip through JSON is stored as plain JSON, which is fast, and which every
-release reads. Any other state is *tagged*: each value except JSON's scalars becomes `[type, *contents]`.
+A state that survives a round trip through JSON is stored as plain JSON, which is fast. Any other state
+is *tagged*: each value except JSON's scalars becomes `[type, *contents]`.
 Mutable containers are numbered in order of appearance, and `["ref", number]` refers to an earlier one.
 
 Decoding constructs only the types that are listed here, so a snapshot cannot run code.

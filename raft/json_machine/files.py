@@ -37,6 +37,7 @@ from raft.json_machine.encoding import Encoded
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.vote_files import FAILURES_NAME, VOTED_NAME, VoteFiles
 from raft.json_machine.votes import Vote
+from raft.migrations import complete_image_header
 from raft.runtime.state_machine import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
 from raft.storage.disk import OsDisk, write_file
 from raft.storage.errors import CorruptIdentity, FormatTooNew, os_reason
@@ -56,7 +57,7 @@ DIVERGED_KEPT_MAX: Final = 10
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
 SWITCHED_FORMAT: Final = 3
-"""Of an image after the entry SWITCH, plain or tagged. Releases up to 0.12.0 refuse it."""
+"""Of an image after the entry SWITCH, plain or tagged. A program that does not know the entry refuses it."""
 
 
 class Image(NamedTuple):
@@ -80,7 +81,7 @@ class Image(NamedTuple):
             "applied_index": self.applied_index,
             "crc32": crc32(self.state.text),
             "history": history,
-            "history_crc32": _checksum(history),
+            "history_crc32": _checksum(history),  # the previous release reads this
         }
         if self.is_switched:
             header |= {"format": SWITCHED_FORMAT, "is_tagged": self.state.is_tagged}
@@ -96,15 +97,15 @@ class Image(NamedTuple):
             raise ValueError("not a state")
         if header["format"] > SWITCHED_FORMAT:
             raise FormatTooNew(path, header["format"], SWITCHED_FORMAT)
-        header_crc32 = header.pop("header_crc32", None)  # releases up to 0.7.0 wrote none
-        if header_crc32 not in (None, _checksum(header)):
+        if "header_crc32" not in header:
+            header = complete_image_header(header)
+        elif header.pop("header_crc32") != _checksum(header):
             raise ValueError("the checksum of the header is wrong")
-        index, history = header.get("applied_index"), header.get("history", [0])
-        is_history_intact = header.get("history_crc32", _checksum([0])) == _checksum(history)
-        if header.get("crc32") != crc32(text) or not is_history_intact or not isinstance(index, int):
+        index = header.get("applied_index")
+        if header.get("crc32") != crc32(text) or not isinstance(index, int):
             raise ValueError("the checksum is wrong")
-        version, *failures = history  # releases up to 0.5.0 recorded no failures
-        outcomes = Outcomes.decode(failures, index) if failures else Outcomes(index, index, index)
+        version, *failures = header["history"]
+        outcomes = Outcomes.decode(failures, index)
         is_tagged = header.get("is_tagged", header["format"] == TAGGED_FORMAT)
         return cls(outcomes, Encoded(text, is_tagged), version, header["format"] == SWITCHED_FORMAT)
 
@@ -204,7 +205,7 @@ class Files:
 
     def write_rebuild(self, rebuild: Rebuild) -> None:
         """Raises StorageError."""
-        self._write(REBUILD_NAME, {**rebuild._asdict(), "failed_index": 0})  # release 0.6.0 needs the field
+        self._write(REBUILD_NAME, rebuild._asdict())
         self.mark_discarded(rebuild)
 
     def mark_discarded(self, rebuild: Rebuild) -> None:

@@ -49,8 +49,8 @@ class JsonMachine(CheckedMachine, Generic[S]):
     A learner refuses to propose a command that no majority of the voters can apply (raft.ProposalDropped).
 
     `command_version(command)` returns the version that introduced a command, or 0 if the program had it
-    before it had a version. The command then carries that one, so older members keep serving until a new
-    command is used. And a newer member refuses a command that was proposed by a member too old for it.
+    before it had a version. The command then carries that one, so members with a lower version keep serving
+    until a new command is used. And a member refuses a command that was proposed by one too old for it.
     """
 
     def __init__(

@@ -37,7 +37,7 @@ class Outcomes:
 
     last_index: LogIndex = 0
     origin: LogIndex = 0
-    """The record starts after this index. It is not 0 if the state comes from a release without records."""
+    """The record starts after this index. It is not 0 if the state comes from an image without outcomes."""
     listed_after: LogIndex = 0
     unlisted_count: int = 0
     """The number of failures after `origin`, up to `listed_after`."""

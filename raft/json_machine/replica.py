@@ -87,9 +87,9 @@ class Replica(Generic[S]):
         """Whether the saved history was damaged at the start."""
         self.vote = Vote()
         self.has_complete_vote = False
-        """False in a new directory, and in one of an older release."""
+        """False without a failures.json, and with one that has no `last_index`."""
         self.unrecorded_index: LogIndex = 0
-        """An older release may have applied the commands up to this index without recording it."""
+        """Without a complete vote, the commands up to this index may have been applied without a record."""
         self.follows_log = False
         """Whether the commands come from a log. Its refusals are rolled back only after SWITCH."""
         self.use(self._first_image)
@@ -108,11 +108,11 @@ class Replica(Generic[S]):
         self.use(image)
         self.history, self.is_history_lost = history or DigestHistory(), history is None
         if rebuild is not None:
-            files.mark_discarded(rebuild)  # releases up to 0.7.0 did not
+            files.mark_discarded(rebuild)  # rebuild.json may be there without it
         # A new member that has an image got it just before a crash.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
         if not self.has_complete_vote:
-            # Release 0.6.0 kept the failures of a state that had diverged, also after it was replaced.
+            # An incomplete vote may have the failures of a state that has diverged, or was replaced.
             self.vote = Vote() if self.rebuild else Vote(image.outcomes.continued_by(self.vote.outcomes))
 
     def use(self, image: Image) -> None:

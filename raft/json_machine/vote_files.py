@@ -4,10 +4,10 @@
     failures.tail   a copy of its last sector, which is synced first (a doublewrite buffer)
     voted           how far the vote reaches. Valid only with the failures whose checksum it has
 
-They stay open, and a new failure costs two synced sectors, however many came before. Yet
-failures.json is at every moment a file that `read_json` accepts, so release 0.7.0 finds every failure, even
-after a crash. It is padded with spaces so that the end of the list and the checksum are in its last sector,
-which is overwritten in place. When that is full, or earlier outcomes change, the file is replaced atomically.
+They stay open, and a new failure costs two synced sectors, however many came before. Yet failures.json is a
+file that `read_json` accepts. It is padded with spaces so that the end of the list and the checksum are in
+its last sector, which is overwritten in place. When that is full, or earlier outcomes change, the file is
+replaced atomically.
 
 What a crash leaves:
 
@@ -91,8 +91,8 @@ class VoteFiles:
         """What failures.json has, if this process has written it."""
 
     def read(self, imaged: Outcomes) -> tuple[Vote, bool]:
-        """Return the saved vote, and whether it is complete. Release 0.6.0 saved only the failures, and
-        earlier ones nothing. `imaged` are the outcomes of the saved image. Raises StorageError, OSError."""
+        """Return the saved vote, and whether it is complete. It is not if there is no file, or one without
+        `last_index`. `imaged` are the outcomes of the saved image. Raises StorageError, OSError."""
         try:
             content = self._read_failures()
         except (FileNotFoundError, CorruptIdentity) as error:

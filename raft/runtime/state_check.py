@@ -65,7 +65,7 @@ class CheckedMachine(ABC):
 
     @abstractmethod
     def follow_log(self) -> None:
-        """Prepare for the commands of a log, which may be an older release's. For the runtime only."""
+        """Prepare for the commands of a log, which may precede the entry SWITCH. For the runtime only."""
 
     @abstractmethod
     def apply_switch(self) -> None:

@@ -64,9 +64,6 @@ PEERS_MAX = 1024
 """The most peer incarnations that are stored. Clusters have few members; the limit protects the disk from a
 flood of handshakes."""
 
-NOT_KNOWN = Membership()
-"""Stands for the missing configuration in a file that a build before release 0.1.0 wrote."""
-
 _ID_MAX = (1 << 64) - 1
 
 T = TypeVar("T")
@@ -304,12 +301,10 @@ class DataDirectory:
     # A snapshot replaces the state, and then the log. After a crash between the two, installing.json tells
     # the next start to bring the log in line with the state (ADR 0006).
 
-    def note_installing(self, index: LogIndex, term: Term, membership: Membership = NOT_KNOWN) -> None:
+    def note_installing(self, index: LogIndex, term: Term, membership: Membership) -> None:
         """Durably record that a snapshot at `index` is about to replace the state. The entry there has
-        `term`, and `membership` is in force; an empty one is unknown. Blocks. Raises StorageError: fatal."""
-        content: dict[str, Any] = {"index": index, "term": term}
-        if membership != NOT_KNOWN:
-            content["membership"] = encode_membership(membership).hex()
+        `term`, and `membership` is in force. Blocks. Raises StorageError: fatal."""
+        content = {"index": index, "term": term, "membership": encode_membership(membership).hex()}
         try:
             write_json(self.disk, self.path, INSTALLING_NAME, content)
         except OSError as error:
@@ -328,12 +323,9 @@ class DataDirectory:
         index, term = content.get("index"), content.get("term")
         if not isinstance(index, int) or not isinstance(term, int) or index < 1 or term < 1:
             raise CorruptIdentity(path, "a field is missing or wrong")
-        encoded = content.get("membership")
-        if encoded is None:
-            return index, term, NOT_KNOWN
         try:
-            return index, term, decode_membership(bytes.fromhex(encoded))
-        except (TypeError, ValueError) as error:
+            return index, term, decode_membership(bytes.fromhex(content["membership"]))
+        except (KeyError, TypeError, ValueError) as error:
             raise CorruptIdentity(path, f"a field is missing or wrong ({error})") from None
 
     def forget_installing(self) -> None:

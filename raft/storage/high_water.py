@@ -11,8 +11,8 @@ has everything that it ever acknowledged. This is recorded in the slot itself. S
 this fact durable together, and a member whose file was removed cannot start.
 
 There are two slots on pages of their own, written alternately, each with a crc: while one is written, the
-other is intact. The slot with the higher sequence number is valid. The slot of a recovering member is longer
-and has version 2, so that a build before release 0.1.0, which does not know this state, refuses to start.
+other is intact. The slot with the higher sequence number is valid. A slot of version 1 ends before
+`lost_batch`: its member is not recovering.
 """
 
 from __future__ import annotations
@@ -29,11 +29,10 @@ from raft.storage.segment import list_segments
 HIGH_WATER_NAME = "high-water"
 SLOT_BYTES = 4096
 _MAGIC = b"QLhw"
-_FORMAT_VERSION = 1
-_FORMAT_VERSION_RECOVERING = 2
+_FORMAT_VERSION = 2
 _SLOT = struct.Struct("<4sIQQQQ")
 _LOST_BATCH = struct.Struct("<Q")
-"""Follows the crc in a slot of version 2, and has a crc of its own."""
+"""Follows the crc, and has a crc of its own."""
 _CRC = struct.Struct("<I")
 
 
@@ -142,12 +141,9 @@ def find_high_water(disk: Disk, directory: str) -> HighWater | None:
 
 def encode_slot(sequence: int, mark: Mark) -> bytes:
     """Return the bytes of a slot, padded with zeros to a page."""
-    version = _FORMAT_VERSION_RECOVERING if mark.is_recovering else _FORMAT_VERSION
-    body = _SLOT.pack(_MAGIC, version, sequence, mark.batch, mark.term, mark.voted_for)
+    body = _SLOT.pack(_MAGIC, _FORMAT_VERSION, sequence, mark.batch, mark.term, mark.voted_for)
+    body += _CRC.pack(crc32(body)) + _LOST_BATCH.pack(mark.lost_batch)
     body += _CRC.pack(crc32(body))
-    if mark.is_recovering:
-        body += _LOST_BATCH.pack(mark.lost_batch)
-        body += _CRC.pack(crc32(body))
     return body.ljust(SLOT_BYTES, b"\0")
 
 
@@ -158,9 +154,9 @@ def _decode_slot(page: bytes, path: str) -> tuple[int, Mark] | None:
     magic, version, sequence, batch, term, voted_for = _SLOT.unpack_from(page)
     if magic != _MAGIC:
         return None
-    if version > _FORMAT_VERSION_RECOVERING:
-        raise FormatTooNew(path, version, _FORMAT_VERSION_RECOVERING)
-    if version < _FORMAT_VERSION_RECOVERING:
+    if version > _FORMAT_VERSION:
+        raise FormatTooNew(path, version, _FORMAT_VERSION)
+    if version < _FORMAT_VERSION:
         return sequence, Mark(batch, term, voted_for)
     last = end + _LOST_BATCH.size
     if len(page) < last + _CRC.size or _CRC.unpack_from(page, last)[0] != crc32(page[:last]):

@@ -6,7 +6,7 @@ log has been quiet (raft/runtime/quiet_time.py).
 The record says that all entries of the batches up to this one had arrived by that time. It is written before
 each batch of the log, and never synced: a reboot makes it meaningless, and until then the page cache has it.
 A disk that vanishes and comes back may have the whole log but an older record. That record names an older
-batch, so it is not believed. Nor is it after a start of an earlier release, which ignores this file.
+batch, so it is not believed.
 """
 
 from __future__ import annotations

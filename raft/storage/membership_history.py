@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raft.core.membership_codec import VERSION_WITH_KINDS, decode_membership, encode_membership
+from raft.core.membership_codec import decode_membership, encode_membership
 from raft.core.types import LogIndex, Membership, SnapshotMeta
 
 
@@ -25,17 +25,6 @@ class MembershipHistory:
         self._previous_index = previous_index
         self._previous = previous
         self._entries: list[tuple[LogIndex, bytes]] = []
-
-    @property
-    def is_any_known(self) -> bool:
-        """Whether the log contains any configuration."""
-        return bool(self._previous or self._entries)
-
-    @property
-    def has_command_kinds(self) -> bool:
-        """Whether the newest configuration allows commands that release 0.1.0 does not know."""
-        newest = self._entries[-1][1] if self._entries else self._previous
-        return newest[:1] == bytes([VERSION_WITH_KINDS])
 
     def put(self, first_index: LogIndex, entries: Sequence[tuple[LogIndex, bytes]]) -> None:
         """Replace all from `first_index` on by the MEMBERSHIP entries among newly written ones.
@@ -77,9 +66,8 @@ class MembershipHistory:
         """Replace the log up to the snapshot's index by the snapshot, or the whole log unless it has the
         snapshot's last entry (`is_held`). Return the configuration at that index.
 
-        The snapshot names it. One from an older release does not; then it is the last configuration that was
-        certainly in force before. Raises ValueError like `drop_below`, and if the snapshot's configuration
-        cannot be encoded.
+        If the snapshot's is empty, that is the last configuration that was certainly in force before. Raises
+        ValueError like `drop_below`, and if the snapshot's configuration cannot be encoded.
         """
         if meta.membership != Membership():
             previous = encode_membership(meta.membership)

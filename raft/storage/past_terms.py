@@ -1,8 +1,8 @@
 """The terms of the compacted part of the log (raft/core/term_history.py).
 
 They are written before the log is compacted, and when a snapshot replaces it. A crash leaves the terms that
-were written before. The log continues them if it still reaches back that far. If it does not, for instance
-because release 0.1.0, which writes no terms, has compacted it, less is known, and nothing is wrong.
+were written before. The log continues them if it still reaches back that far. If it does not, or the
+file is missing, less is known, and nothing is wrong.
 """
 
 from __future__ import annotations

@@ -142,8 +142,7 @@ class SegmentAllocator:
         if self._file is None:
             self._file = self._disk.open(temporary, create=True)
             self._file.truncate(0)
-        allocate = getattr(self._file, "allocate", None)  # a Disk written for release 0.5.0 lacks it
-        if not writes_zeros and allocate is not None and allocate(self._segment_bytes):
+        if not writes_zeros and self._file.allocate(self._segment_bytes):
             self.filled_bytes = self._segment_bytes
         end = min(self.filled_bytes + bytes_max, self._segment_bytes)
         while self.filled_bytes < end:

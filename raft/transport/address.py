@@ -26,8 +26,8 @@ def address_of(url: str, *, may_be_https: bool = False) -> str:
 
 
 def stored_address_of(url: str, *, may_be_https: bool = False) -> str:
-    """Like `address_of`, for a URL from a log. It does not check the host, because builds before release
-    0.1.0 accepted invalid ones. Raises ValueError."""
+    """Like `address_of`, for a URL from a log. It does not check the host, since a member must start with
+    whatever its log names. Raises ValueError."""
     try:
         parts = urlsplit(url)
         port = parts.port

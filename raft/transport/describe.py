@@ -145,8 +145,6 @@ async def _call(
         try:
             data = await ask(request, timeout=timeout_s)
         except ngrpc.AioRpcError as error:
-            if path == JOIN_PATH and error.code() is ngrpc.StatusCode.UNIMPLEMENTED:
-                raise NotQuorumlog(f"{address}: its release takes no requests to join") from error
             raise _failure(address, error, timeout_s) from error
     try:
         reply = decode_describe_reply(data)

@@ -51,11 +51,11 @@ class Setup:
     spares: Sequence[NodeId] = ()
     """Nodes that run with an empty log, and can be added."""
     older: Sequence[NodeId] = ()
-    """Members whose requests for reads are those of release 0.5.0, and always need a round."""
+    """Members whose requests for reads do not confirm the leader, and so always need a round."""
     offers: bool = False
     """Whether follower commit is on."""
     without_offers: Sequence[NodeId] = ()
-    """Members that know nothing of follower commit, like release 0.7.0."""
+    """Members that have follower commit off."""
     zones: Sequence[int] = ()
     """Those of members 1, 2 and so on."""
     policy: int = 0

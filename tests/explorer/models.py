@@ -266,7 +266,7 @@ _MODELS = (
     ),
     Model(
         name="reads-at-other-members",
-        about="a learner or a member of an older release reads while the leader changes",
+        about="a learner, or a member that confirms no leader, reads while the leader changes",
         learners=(4,),
         older=(3,),
         budgets={"2 campaign": 1, "3,4 read": 1},
@@ -385,7 +385,7 @@ _MODELS = (
     ),
     _with_offers(
         name="offers-and-older-members",
-        about="a member of an older release reads while an offer is open, and a change begins",
+        about="a member without follower commit reads while an offer is open, and a change begins",
         without_offers=(3,),
         prefix=(*_OFFERING, "2 write without 3 delayed for 2"),
         budgets={"3 read": 1, "1 remove 2": 1},

@@ -57,7 +57,7 @@ class TakesReportOfEarlierTerm(AckTracker):
 
 
 class KeepsLabelsWithoutLeader(AckTracker):
-    """Judges by outdated labels while it knows no leader, as releases up to 0.8.0 did."""
+    """Judges by outdated labels while it knows no leader."""
 
     class _Waits(AckWaits):
         def progress_reported(self, view):

@@ -32,7 +32,7 @@ from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
 
 
 class KeepsDeposedGoal(Raft):
-    """Keeps a recovery goal when the term changes, as releases up to 0.5.0 did."""
+    """Keeps a recovery goal when the term changes."""
 
     def _enter_term(self, term: Term) -> None:
         goal_index = self.recovery._goal_index

@@ -1,7 +1,7 @@
 """Tells an eviction, the leader's own removal of a member, from an operator's removal (ADR 0046).
 
-The change that evicts a member also adds a marker to the removed ids of the configuration. Earlier releases
-take it for one more id, so they store it and pass it on. Markers are stored, so their formula never changes.
+The change that evicts a member also adds a marker to the removed ids of the configuration. The core
+takes it for one more id. Markers are stored, so their formula never changes.
 
     40 bits   a hash of the member's id, by which anybody recognizes the marker
     24 bits   a hash of its incarnation, by which its data directory recognizes the cluster

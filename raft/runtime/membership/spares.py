@@ -5,7 +5,7 @@ evicts a dead voter, or else the one that `displaced` names, or else the spare a
 cluster. If it takes the vote of a member with other labels, it is a stand-in for those labels. A new
 machine that is not in the zone of a dead voter joins in the same way.
 
-Both facts are stored in the member's details, so a new leader carries on. Earlier releases ignore them.
+Both facts are stored in the member's details, so a new leader carries on.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ OPENING: Final = b"\x00queries"
 """No protobuf message begins with a zero, so this is no frame of a snapshot."""
 
 _NOT_UNDERSTOOD: Final = "not a frame of a snapshot"
-"""With this text, a member that answers no queries breaks the pipe. So do releases up to 0.6.0."""
+"""With this text, a member that answers no queries breaks the pipe."""
 
 
 class QueryFailed(RaftError):
@@ -31,7 +31,7 @@ class QueryFailed(RaftError):
 
 
 class QueriesUnsupported(QueryFailed):
-    """A member runs, but its release or its state machine answers no queries."""
+    """A member runs, but its state machine answers no queries."""
 
     retryable = False
 

@@ -18,7 +18,7 @@ from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.snapshots.restore import restore_state
 from kvstore.storage.errors import StateFailed
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
-from raft.core.types import Entry, EntryKind, HardState
+from raft.core.types import Entry, EntryKind, HardState, Membership
 from raft.storage import open_log
 from tests.support.kvstore.files import active_slot
 from tests.support.raft.logs import SMALL, make_append, write
@@ -150,7 +150,7 @@ def test_a_log_that_does_not_reach_the_state_adds_nothing(directory: DataDirecto
 def test_a_log_that_a_snapshot_was_to_replace_adds_nothing(directory: DataDirectory, tmp_path: Path) -> None:
     """The state came as a snapshot at entry 4 of term 2. From there on this log belongs to another
     history."""
-    directory.note_installing(4, 2)
+    directory.note_installing(4, 2, Membership(frozenset({1})))
     with closing(stopped(directory, tmp_path / "work")) as member:
         assert member.replayed == (4, 0, 4, False)
 

@@ -85,7 +85,7 @@ def test_uncommitted_entries_are_replaced_even_if_the_terms_are_equal():
 
 
 def test_repeated_entries_are_compared_too():
-    """There are no checksums, as in appends of older releases."""
+    """The append has no checksums."""
     disk = log_of((1, b"a"), (1, b"x"), (1, b"y"))
     equal, other = Entry(1, 1, 0, b"a"), [Entry(2, 1, 0, b"b"), Entry(3, 1, 0, b"c")]
     node = Node(1, voters(1, 2, 3), disk, HardState(1, 0, 2))

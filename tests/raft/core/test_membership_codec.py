@@ -71,8 +71,7 @@ def test_encoded_configurations_are_decoded(membership: Membership) -> None:
     data = encode_membership(membership)
     assert decode_membership(data) == membership
     assert decode_membership(memoryview(data)) == membership
-    # Older releases read version 1. They must refuse a log with a policy or with commands that they do not
-    # know.
+    # Stored configurations are compared as bytes.
     has_acks = membership.labels or membership.ack != NO_ACKS
     assert data[0] == (3 if membership.command_kinds else 2 if has_acks else 1)
 

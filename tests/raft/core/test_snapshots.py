@@ -13,8 +13,7 @@ from raft.core.errors import Compacted, InvariantViolation
 from raft.core.messages import AppendEntries, AppendEntriesReply, HeartbeatReply, RequestVoteReply
 from raft.core.progress import Flow
 from raft.core.ready import MessagesLost, Role, SnapshotFinished, StateRestored
-from raft.core.types import HardState, LogIndex, Membership, SnapshotMeta, Term
-from tests.raft.core.helpers.group import Group, adds_learners, effective, ids
+from raft.core.types import HardState, LogIndex, SnapshotMeta, Term
 from tests.raft.core.helpers.node import ELECTION_TICKS, FixedTimeout, MemoryLog, Node, terms_log, voters
 from tests.raft.core.helpers.one_node import append, heartbeat, leader, of_kind, the
 
@@ -390,17 +389,3 @@ def test_a_pre_candidate_that_gets_a_snapshot_asks_again() -> None:
     assert node.core.role is Role.FOLLOWER
     node.tick(2 * ELECTION_TICKS)
     assert node.leads
-
-
-def test_a_snapshot_without_members_keeps_the_last_committed_configuration() -> None:
-    """It comes from an older release. An uncommitted configuration here may never have been in force."""
-    group = Group(3, 1)
-    leader = group.elect(2)
-    leader.raw.propose_change(adds_learners(4))
-    group.run(lambda message: message.to == 1)
-    node = group[1]
-    assert effective(node).learners == ids(4)
-    assert node.core.membership.committed == voters(1, 2, 3)
-    assert node.offer(SnapshotMeta(50, leader.core.term, Membership()))
-    node.settle()
-    assert effective(node) == voters(1, 2, 3)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from pathlib import Path
+from zlib import crc32
 
 import pytest
 
@@ -20,6 +22,20 @@ from tests.support.raft.cluster import until
 DAMAGES = pytest.mark.parametrize(
     "damage", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["missing", "empty"]
 )
+
+
+@pytest.mark.parametrize(
+    ("history", "outcomes"),
+    [(None, Outcomes(9, 9, 9)), ([2], Outcomes(9, 9, 9)), ([2, 0, 0, 0, 3], Outcomes(9, failures=(3,)))],
+)
+def test_a_header_without_a_checksum_is_read(history: list | None, outcomes: Outcomes) -> None:
+    header = {"format": 1, "applied_index": 9, "crc32": crc32(b"[]")}
+    if history:
+        header |= {"history": history, "history_crc32": crc32(json.dumps(history).encode())}
+    image = Image.unpack(json.dumps(header).encode() + b"\n[]", "")
+    assert (image.outcomes, image.version) == (outcomes, 2 if history else 0)
+    with pytest.raises(ValueError, match="checksum"):
+        Image.unpack(json.dumps(header | {"history": [3]}).encode() + b"\n[]", "")
 
 
 @pytest.mark.parametrize("state", [["plain"], [("tagged",)]], ids=str)

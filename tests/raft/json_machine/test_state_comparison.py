@@ -138,7 +138,7 @@ def test_members_with_equal_states_keep_serving(tmp_path: Path, upgraded: tuple)
     cluster.run(scenario)
 
 
-@pytest.mark.parametrize("has_votes", [True, False], ids=["", "directories of 0.6.0"])
+@pytest.mark.parametrize("has_votes", [True, False], ids=["", "incomplete votes"])
 def test_a_replay_keeps_a_command_that_is_newer_than_its_proposer(tmp_path: Path, has_votes: bool) -> None:
     async def scenario(cluster: VirtualJobs) -> None:
         await cluster.write(1, "urgent", "fire")

@@ -42,7 +42,7 @@ RELEASED = {
     "cycle": "b0c6d7b0d01e4ca8",
     "large": "b1a4f1624ee5a5d5",
 }
-"""The beginnings of the digests that release 0.6.0 computes."""
+"""The beginnings of the digests that other members compute, which must not change."""
 
 
 @pytest.mark.parametrize("name", STATES)

@@ -1,4 +1,4 @@
-"""A further failure is cheap to save, survives a torn write, and is where release 0.7.0 looks for it."""
+"""A further failure is cheap to save, survives a torn write, and leaves a file that `read_json` accepts."""
 
 import json
 import os

@@ -65,7 +65,7 @@ def test_an_offer_meets_the_policy_only_in_the_other_zone():
 
 
 def test_one_report_follows_an_offer_without_waiting_for_a_heartbeat():
-    """A member of release 0.8.0 judges by reports alone."""
+    """The tracker's view depends on reports alone."""
     group = two_sites()
     write(group, 3)  # now it has callers
     assert write(group, 3).count(Acks) == 1

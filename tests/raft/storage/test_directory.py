@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from raft.core.errors import RaftError, StorageError
-from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX
+from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, encode_membership
 from raft.core.types import Membership
 from raft.storage import (
     CorruptIdentity,
@@ -313,7 +313,7 @@ def test_what_is_being_installed_is_noted_with_its_configuration(disk):
     opened = first_start(disk)
     assert opened.installing() is None
     membership = Membership(frozenset({0xA1, 1 << 63}), details=((0xA1, b"\0\xff"),), removed=(7, 5))
-    for index, noted in ((3, membership), (4, Membership(frozenset({1}))), (5, Membership())):
+    for index, noted in ((3, membership), (4, Membership(frozenset({1})))):
         opened.note_installing(index, 2, noted)
         disk.crash(random.Random(0))
         assert first_start(disk).installing() == (index, 2, noted)
@@ -323,23 +323,14 @@ def test_what_is_being_installed_is_noted_with_its_configuration(disk):
     assert first_start(disk).installing() is None
 
 
-def test_the_note_of_an_older_program_has_no_configuration(disk):
-    opened = first_start(disk)
-    directory_module.write_json(disk, PATH, "installing.json", {"index": 7, "term": 3})
-    assert opened.installing() == (7, 3, Membership())
-    opened.note_installing(8, 3)
-    assert opened.installing() == (8, 3, Membership())
-    content = json.loads(disk.content(f"{PATH}/installing.json"))
-    assert "membership" not in content, "an older program can read it"
-
-
 @pytest.mark.parametrize("membership", ["", "xy", "01", 7, None, [], "0" * 40])
 @pytest.mark.parametrize("field", ["membership", "index", "term"])
 def test_a_note_that_is_wrong_behind_a_right_checksum(disk, membership, field):
     opened = first_start(disk)
-    content = {"index": 7, "term": 3, field: membership}
+    content = {"index": 7, "term": 3, "membership": encode_membership(Membership(frozenset({1}))).hex()}
+    content[field] = membership
     directory_module.write_json(disk, PATH, "installing.json", content)
-    if (field, membership) in (("membership", None), ("index", 7), ("term", 7)):
+    if (field, membership) in (("index", 7), ("term", 7)):
         assert opened.installing() is not None
         return
     with pytest.raises(CorruptIdentity, match=r"installing.json.*missing or wrong"):
@@ -411,7 +402,7 @@ def test_a_member_that_joined_has_the_initial_members_and_is_none_of_them(disk):
 
 def test_a_member_of_the_first_start_did_not_join(disk):
     assert not first_start(disk).is_joined
-    assert "joined" not in json.loads(disk.content(f"{PATH}/identity.json")), "as older programs wrote it"
+    assert "joined" not in json.loads(disk.content(f"{PATH}/identity.json"))
     again = DataDirectory.open(PATH, node_id=0xA1, is_joining=True, disk=disk)
     assert not again.is_joined
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from zlib import crc32
 
 import pytest
 
@@ -92,11 +93,17 @@ def test_both_slots_gone_is_a_refusal(disk):
         open_log(disk)
 
 
+def test_a_slot_of_version_1_is_read(disk):
+    HighWater.create(disk, DIRECTORY)
+    body = _SLOT.pack(b"QLhw", 1, 9, 4, 3, 2)
+    slot = (body + crc32(body).to_bytes(4, "little")).ljust(SLOT_BYTES, b"\0")
+    disk.replace_content(PATH, slot + encode_slot(8, Mark()))
+    assert HighWater.open(disk, DIRECTORY).mark == Mark(4, 3, 2)
+
+
 def test_a_newer_format_is_refused(disk):
     HighWater.create(disk, DIRECTORY)
     body = _SLOT.pack(b"QLhw", 3, 9, 1, 1, 1)
-    from zlib import crc32
-
     disk.replace_content(PATH, body + crc32(body).to_bytes(4, "little") + encode_slot(1, Mark()))
     with pytest.raises(FormatTooNew, match=PATH):
         HighWater.open(disk, DIRECTORY)

@@ -25,7 +25,7 @@ from raft.storage import (
 from raft.storage.high_water import HIGH_WATER_NAME
 from raft.storage.inspection import Inspection, Verdict, inspect_directory
 from raft.storage.record import (
-    FORMAT_VERSION_WITH_KINDS,
+    FORMAT_VERSION,
     RecordType,
     SegmentHeader,
     encode_record,
@@ -216,14 +216,14 @@ def test_of_another_node_and_of_a_later_version(built: MemoryDisk) -> None:
     assert [finding.kind for finding in looked_at(disk).findings] == ["WrongSegment"]
 
     disk = clone(built)
-    header = SegmentHeader(FORMAT_VERSION_WITH_KINDS + 1, Identity(1, 2, 3), 1, 1, 0)
+    header = SegmentHeader(FORMAT_VERSION + 1, Identity(1, 2, 3), 1, 1, 0)
     payload = encode_segment_header(header) + b"something new"
     frame, _ = encode_record(RecordType.SEGMENT_HEADER, payload, 1, 1, 0, False, 0)
     disk.open(segment).write_at(frame + payload, 0)
     found = looked_at(disk)
     assert [finding.kind for finding in found.findings] == ["FormatTooNew"]
     assert found.segments[0].header is not None
-    assert found.segments[0].header.version == FORMAT_VERSION_WITH_KINDS + 1
+    assert found.segments[0].header.version == FORMAT_VERSION + 1
 
 
 def test_what_compactions_and_snapshots_left(disk: MemoryDisk) -> None:

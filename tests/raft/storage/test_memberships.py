@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -11,7 +10,7 @@ from raft.core.entry_codec import encode_entries
 from raft.core.errors import InvariantViolation, StorageError
 from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, encode_membership
 from raft.core.types import Entry, EntryKind, HardState, Membership, SnapshotMeta
-from raft.storage import CorruptLog, FormatTooNew, LogStore, MemoryDisk, log_store, record, recovery
+from raft.storage import CorruptLog, LogStore, MemoryDisk, log_store, record
 from raft.storage.membership_history import MembershipHistory
 from raft.storage.record import (
     RECORD_PAYLOAD_BYTES_MAX,
@@ -246,7 +245,7 @@ def test_a_snapshot_whose_mark_is_outdated(disk):
 
 
 def test_a_snapshot_that_does_not_say(disk):
-    """It comes from an older program. The last configuration that was certainly in force is the best
+    """The last configuration that was certainly in force is the best
     guess."""
     log = open_log(disk)
     fill(log, 10)
@@ -435,79 +434,20 @@ def begin_with_a_mark_in_the_log(log: LogStore) -> None:
 
 @pytest.mark.parametrize("begin", [begin_with_entry, begin_with_snapshot, begin_with_a_mark_in_the_log])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_an_older_program_refuses_a_log_with_configurations(disk, monkeypatch, begin, restarts):
-    """It must not read the longer records as damage, nor skip the entries and count the votes of members
-    that are none any more. As long as there are none, it can read the log that it began."""
+def test_a_segment_of_version_1_is_continued(disk, monkeypatch, begin, restarts):
     with monkeypatch.context() as patch:
         patch.setattr(log_store, "FORMAT_VERSION", 1)
-        patch.setattr(recovery, "FORMAT_VERSION_WITH_KINDS", 1)
         log = open_log(disk)
         fill(log, 13)
-    before = clone(disk)
     if restarts:
         log = open_log(disk)
+    generation = log._generation
     begin(log)
-    assert versions(disk)[-1] == 2
-    fill(log, log.last_index + 1)
-    last_index = log.last_index
-    if restarts:
-        log = open_log(disk)
-    fill(log, last_index + 40)
-    assert versions(disk)[-3:] == [2, 2, 2]
-    with monkeypatch.context() as patch:
-        patch.setattr(recovery, "FORMAT_VERSION_WITH_KINDS", 1)
-        patch.setattr(record, "FORMAT_VERSION_WITH_KINDS", 1)
-        assert open_log(before).last_index == 13
-        with pytest.raises(FormatTooNew, match=r"format version 2.*start the newer program"):
-            open_log(clone(disk))
-    assert open_log(disk).last_index == last_index + 40
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-def test_commands_that_the_first_release_would_leave_out_keep_it_from_starting(disk, monkeypatch, restarts):
-    with monkeypatch.context() as patch:
-        patch.setattr(recovery, "FORMAT_VERSION_WITH_KINDS", 2)
-        log = open_log(disk)
-    put(log, A)
-    before = clone(disk)
-    if restarts:
-        log = open_log(disk)
-    put(log, replace(A, command_kinds=(6,)))
-    fill(log, log.last_index + 1)
-    put(log, replace(B, command_kinds=(6,)))
-    assert versions(disk) == [2, 3]
-    with monkeypatch.context() as patch:
-        patch.setattr(recovery, "FORMAT_VERSION_WITH_KINDS", 2)
-        patch.setattr(record, "FORMAT_VERSION_WITH_KINDS", 2)
-        assert open_log(before).last_index == 1
-        with pytest.raises(FormatTooNew, match=r"format version 3.*start the newer program"):
-            open_log(clone(disk))
-    assert open_log(disk).last_index == log.last_index
-
-
-def test_only_the_first_one_in_an_older_program_s_log_begins_a_segment(disk, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(log_store, "FORMAT_VERSION", 1)
-        patch.setattr(recovery, "FORMAT_VERSION_WITH_KINDS", 1)
-        log = open_log(disk)
-        fill(log, 3)
-    assert versions(disk) == [1]
-    generations = [log._generation]
-    for _ in range(3):
-        put(log, A)
-        generations.append(log._generation)
-    log = open_log(disk)
-    put(log, B)
-    assert [*generations, log._generation] == [1, 2, 2, 2, 2]
-
-
-def test_a_new_log_needs_no_new_segment_for_what_earlier_releases_do_not_know(disk):
-    """To fill 64 MiB with zeros takes up to a second, and both come right after an election."""
-    log = open_log(disk)
-    fill(log, 3)
-    put(log, A)
-    put(log, replace(A, command_kinds=(6,)))
-    assert versions(disk) == [3] and log._generation == 1
+    assert log._generation == generation and versions(disk)[-1] == 1
+    fill(log, log.last_index + 40)
+    assert versions(disk)[-1] == 3
+    reopened = open_log(disk)
+    assert reopened.last_index == log.last_index and reopened.memberships()[-1][1] == A
 
 
 # The list itself

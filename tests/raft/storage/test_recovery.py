@@ -25,7 +25,6 @@ from raft.storage import (
 )
 from raft.storage.record import (
     FORMAT_VERSION,
-    FORMAT_VERSION_WITH_KINDS,
     RecordType,
     SegmentHeader,
     encode_record,
@@ -339,7 +338,7 @@ def test_the_log_of_another_node(small_log):
 
 def test_a_newer_format(small_log):
     disk = clone(small_log[0])
-    header = SegmentHeader(FORMAT_VERSION_WITH_KINDS + 1, Identity(0, 0, 0), 1, 1, 0)
+    header = SegmentHeader(FORMAT_VERSION + 1, Identity(0, 0, 0), 1, 1, 0)
     payload = encode_segment_header(header) + b"and what a later version adds"
     frame, _ = encode_record(RecordType.SEGMENT_HEADER, payload, 1, 1, 0, False, 0)
     put(disk, SEGMENTS[0], 0, frame + payload)

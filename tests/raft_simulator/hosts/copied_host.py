@@ -50,7 +50,7 @@ class Host:
         self.world, self.node_id, self.address, self.disk = world, node_id, address, disk
         self.is_copy = is_copy
         self.checks_itself = True
-        """False for a release that does not know CopyCheck."""
+        """False for a copy that only the others can stop."""
         self.was_told = False
         """Whether one of its processes has stopped as a copy."""
         self.process: Process | None = None

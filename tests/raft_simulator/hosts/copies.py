@@ -1,7 +1,7 @@
 """Simulates a cluster beside which copies of its members' disks are started (raft/transport/copies.py).
 
 Disks are copied while their members run. The copies start at other addresses, at once or later, and a
-supervisor restarts them. Some act as earlier releases do, and never check whether they are copies. Meanwhile
+supervisor restarts them. Some never check whether they are copies, so that the others must. Meanwhile
 one member at a time restarts, moves or pauses. Clients write at members and at copies. These properties are
 checked:
 

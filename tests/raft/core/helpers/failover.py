@@ -19,7 +19,7 @@ OPTIONS = {"election_timeout_ticks": TIMEOUT_MS // TICK_MS, "heartbeat_ticks": 2
 
 
 class PlainTimer(ElectionTimer):
-    """The timer of release 0.8.0, which relies on random timeouts alone."""
+    """A timer that relies on random timeouts alone."""
 
     def postpone(self):
         return False

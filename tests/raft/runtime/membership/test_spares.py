@@ -31,7 +31,7 @@ POLICIES = (
 
 class Fleet:
     """Machines by number, with a letter for the zone of each, or "-" for none. First come the voters, then
-    those that release 0.8.0 has evicted."""
+    those that were evicted."""
 
     def __init__(self, voters: str, evicted: str = "", required=POLICIES[0], label="zone") -> None:
         self.zones, self.target, self.label = voters + evicted, len(voters), label
