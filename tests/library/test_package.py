@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tomllib
 from concurrent.futures import ProcessPoolExecutor
-from importlib import import_module
 from operator import itemgetter
 from pathlib import Path
 
@@ -129,30 +128,6 @@ def test_exceptions_pass_through_a_process_pool():
     assert [(type(error), str(error), vars(error)) for error in received] == [
         (type(error), str(error), vars(error)) for error in sent
     ]
-
-
-@pytest.mark.parametrize(
-    ("module", "names"),
-    [
-        ("", quorumlog.__all__),
-        (".barrier", ["Barrier", "Refused", "create_table", "forget"]),
-        (".errors", ["OutcomeUnknown", "Rejected", "RolledBack", "TransactionError", "Unavailable"]),
-        (".initiator", ["Coordinator", "Found", "run_sync"]),
-        (".transactions", ["Message", "Saga", "Tcc"]),
-        (".outbox", outbox.__all__),
-        (".reservations", ["create_table", "return_expired"]),
-        (".testing", testing.__all__),
-    ],
-)
-def test_the_former_import_paths_give_the_same_objects(module, names):
-    former, present = import_module(f"coordinator.client{module}"), import_module(f"quorumlog{module}")
-    assert not [name for name in names if getattr(former, name) is not getattr(present, name)]
-
-
-def test_the_former_names_for_aiohttp():
-    from coordinator.client.participant import check_back, participant
-
-    assert (participant, check_back) == (quorumlog.aiohttp_participant, quorumlog.aiohttp_check_back)
 
 
 @pytest.mark.slow

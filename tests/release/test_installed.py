@@ -14,7 +14,6 @@ import pytest
 
 from tests.cli.helpers import quorumlog
 from tests.support import ROOT
-from tests.support.page_names import RELEASED_PAGE_NAMES
 from tests.support.ports import port_block
 from tools.release import LIBRARY, build
 
@@ -75,17 +74,6 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_wheel_prints_the_pages_of_earlier_releases(tmp_path: Path, environment: Path) -> None:
-    program = """
-import sys
-from quorumlog_cli.main import main
-for name in sys.argv[1:]:
-    assert main(["manual", name]) == 0, name
-"""
-    assert run(environment / "bin/python", "-I", "-c", program, *RELEASED_PAGE_NAMES, cwd=tmp_path)
-
-
-@pytest.mark.slow
 def test_a_wheel_brings_the_pytest_fixture(tmp_path: Path, environment: Path) -> None:
     run(environment / "bin/pip", "install", "--no-compile", "-c", ROOT / "constraints.txt", "pytest")
     example = (ROOT / "docs/tour.md").read_text().partition("# test_partition.py\n")[2].partition("```")[0]
@@ -117,8 +105,7 @@ def test_the_wheel_of_the_library_works_alone(tmp_path: Path, wheels: tuple[Path
 @pytest.mark.slow
 def test_both_wheels_in_one_environment(tmp_path: Path, environment: Path, wheels: tuple[Path, Path]) -> None:
     python, pip, program = (environment / "bin" / name for name in ("python", "pip", "quorumlog"))
-    imports = "import coordinator.client, quorumlog.outbox, quorumlog.testing, quorumlog.flags; "
-    imports += "assert coordinator.client.Saga is quorumlog.Saga"
+    imports = "import coordinator.coordinator, quorumlog.outbox, quorumlog.testing"
     run(python, "-c", imports, cwd=tmp_path)
     run(pip, "install", wheels[1])
     run(python, "-c", imports, cwd=tmp_path)

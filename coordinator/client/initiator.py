@@ -1,3 +1,0 @@
-"""The former import path of `quorumlog.initiator`."""
-
-from quorumlog.initiator import *  # noqa: F403

@@ -1,3 +1,0 @@
-"""The former import path of `quorumlog.outbox`."""
-
-from quorumlog.outbox import *  # noqa: F403

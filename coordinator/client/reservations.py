@@ -1,3 +1,0 @@
-"""The former import path of `quorumlog.reservations`."""
-
-from quorumlog.reservations import *  # noqa: F403

@@ -1,3 +1,0 @@
-"""The former import path of `quorumlog.testing`."""
-
-from quorumlog.testing import *  # noqa: F403
