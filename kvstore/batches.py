@@ -4,7 +4,7 @@
     TXNS      plain txns, which compare, put and delete single keys (`txn.is_plain`)
     WRITES    any puts, deletes and txns of single keys, each with its kind as the first byte
 
-WRITES could carry them all. But the first two are cheaper to apply, and older releases know only those.
+WRITES could carry them all. But the first two are cheaper to apply.
 kvstore.server.write_batches collects the writes of clients, and the coordinator collects its own.
 """
 

@@ -3,13 +3,17 @@
 The message is the client's own request, byte for byte. It is parsed once by the server, to be checked, and
 once on every member, to be applied.
 
+Invariant: the effect of a kind of command never changes. Logs and archives hold raw commands for years, and a
+replay must give the state that the members had, down to which commands fail. Another effect, even the fix of
+a bug, gets a new kind (ADR 0018).
+
 To add a kind of command:
 
 1. Give it the next number in `CommandKind`. Define its message in command.proto, and run proto/generate.
 2. Write its handler, add that to `Interpreter._handlers`, and list its result in kvstore.results.
 3. Propose it with `ApiContext.propose`, which first makes sure that all members know it. From then on the
-   cluster cannot return to an earlier release (kvstore.server.command_kinds). A new RPC also needs an entry
-   in kvstore.server.access_rules.
+   cluster cannot be downgraded (kvstore.server.command_kinds). If no request needs it, but members use it
+   whenever they may, list it in kvstore.tasks.features. A new RPC needs an entry in server/access_rules.py.
 4. If it changes keys, teach it to the checks before the log, which know only puts, deletes, txns and leases:
    alarms.py, reserved.py and room.py in kvstore.server, and `txn.value_reads`.
 5. Teach it to the readers of the log: quorumlog_server/entry_descriptions.py for `quorumlog wal`, and
@@ -22,10 +26,8 @@ from enum import IntEnum
 
 
 class CommandKind(IntEnum):
-    """First byte of a command. Logs on disk contain it: never renumber, never reuse a number.
-
-    Only `ApiContext.propose` may propose a new kind: it makes sure that all members know it.
-    """
+    """First byte of a command. Logs on disk contain it: never renumber, never reuse a number, and never
+    change the effect of a kind."""
 
     PUT = 1
     """etcdserverpb.PutRequest"""
@@ -54,7 +56,7 @@ class CommandKind(IntEnum):
     WRITES = 13
     """quorumlogpb.WritesRequest: a batch of any puts, deletes and txns that change only single keys."""
     FORMAT = 14
-    """quorumlogpb.StorageUpgradeRequest: raises the storage format to 5. A later one needs another kind."""
+    """quorumlogpb.FormatCommand: raises the storage format to 5. A later one needs another kind."""
     CHECKED = 15
     """quorumlogpb.CheckedCommand: a command that is skipped if users or roles have changed."""
 
@@ -62,14 +64,18 @@ class CommandKind(IntEnum):
 KIND_BYTES = 1
 
 FIRST_KINDS_MAX = 5
-"""Every release knows the kinds up to this one."""
+"""Every log may hold the kinds up to this one. The others must be allowed in the configuration first."""
+
+COMMON_KINDS_MAX = 15
+"""Every member that passes the peer handshake knows the kinds up to this one. Raise it only to a kind that
+the previous release knows."""
 
 KINDS_MAX = 127
 """No release has a command with a larger number."""
 
 
 def later_kinds() -> bytes:
-    """Return the kinds that this release knows and the first one did not."""
+    """Return the kinds that must be allowed before their first use."""
     return bytes(kind for kind in CommandKind if kind > FIRST_KINDS_MAX)
 
 

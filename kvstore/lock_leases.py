@@ -3,8 +3,6 @@
 Such a client counts the TTL from when it sent the last renewal that was acknowledged. Once that has passed,
 it considers the lease permanently lost, whatever response arrives later. So a leader may then revoke the
 lease, even if the lease clock was stopped (`kvstore.tasks.lease_expiry`).
-
-Members that run release 0.1.0 or 0.2.0 treat it as an ordinary lease.
 """
 
 from __future__ import annotations

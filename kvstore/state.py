@@ -133,7 +133,10 @@ class State(ABC):
         """Called once, on any thread, when the state becomes unusable. The process must then exit."""
         self._deleted: dict[int, int] = {}
         """Key counts of recent large deletes whose tombstones are all written, by revision."""
-        self._full_scans: set[SnapshotView] = set()  # for backups and hashes
+        self._full_scans: set[SnapshotView] = set()  # for backups, hashes and estimates
+        self.format_obstacle: str | None = None
+        """Why this member has no space for the newest format; "" if it has, None if that is not known
+        (kvstore.tasks.features)."""
 
     def _use(self, database: Database) -> None:
         """Make `database` the current state."""
@@ -412,6 +415,10 @@ class State(ABC):
         task.add_done_callback(lambda _: reading.close())  # it may have been cancelled before it began
         return task
 
+    async def _scan_in_background(self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
+        with _Reading(self) as view:
+            return await run_in_background(self._full_scan(view, work(view), HASH_ENDED))
+
     async def learn_keys(self) -> None:
         """Load the index of keys, in the background (kvstore.mvcc.known_keys)."""
         known = self._database.known_keys
@@ -436,7 +443,6 @@ class State(ABC):
         member_id: int,
         time_ms: int,
         *,
-        old_format: bool = False,
         has_footer: bool = False,
     ) -> AsyncGenerator[bytes, None]:
         """Yield the state as it is now, in the format of kvstore.snapshots.backup, piece by piece.
@@ -444,16 +450,15 @@ class State(ABC):
         Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
         event loop between pieces, and close the generator: until then it pins LevelDB's tables.
 
-        `old_format`: write what release 0.5.0 reads, whatever the state's format. `has_footer`: add etcd's.
+        `has_footer`: add etcd's footer.
         """
         awaited: list[ValueId] = []
         with _Reading(self) as view:
             records = backup_records(view.keeping_stubs())
-            if self.format == FORMAT_WITH_VALUE_FILES and not old_format:
+            if self.format == FORMAT_WITH_VALUE_FILES:
                 form, records = self.format, share_values(view, records)
             else:
                 form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
-                records = kept_deletes.left_out(records)
             header = SnapshotHeader(
                 form,
                 cluster_id,
@@ -595,6 +600,9 @@ class State(ABC):
                     return queries.YES + stored
                 if value.revision < self.compact_revision:
                     return queries.COMPACTED
+            if query == queries.FITS_NEWEST_FORMAT:
+                if self.format == FORMAT_WITH_VALUE_FILES or self.format_obstacle == "":
+                    return queries.YES
         return queries.NO
 
     # -- failures -----------------------------------------------------------------------------------------

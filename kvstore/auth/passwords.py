@@ -78,7 +78,7 @@ class Passwords:
         """Return whether `password` is right. Raises ApiError.
 
         An empty `password_hash` matches nothing but takes as long, so that the time does not reveal which
-        users exist. An empty password is never right, although etcd and earlier releases store its hash.
+        users exist. An empty password is never right, although its hash may be stored, as by etcd.
         """
         encoded = password.encode()
         if len(encoded) > PASSWORD_BYTES_MAX or is_empty(password):

@@ -140,7 +140,7 @@ class AckStatus:
     acked: int
     counters: Mapping[str, int]
     health: AckHealth | None = None
-    """None from a member of release 0.4.0 or earlier."""
+    """Whether writes can meet the policy now. Every member reports it."""
     recovery: Recovery | None = None
     """Set from a recovery until an operator sets a policy, or turns it off."""
 

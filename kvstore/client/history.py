@@ -118,7 +118,7 @@ async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[Hi
                 listed, resume_at, reason = missed, missed, ""
             elif retried_at != listed:  # the server may have cancelled it along with a watch that was ahead
                 retried_at = listed
-            else:  # release 0.7.0 also drops the events shortly before a revision that is too large
+            else:  # cancelled twice at the same place: report a gap rather than retry for ever
                 resume_at, reason = missed - 1, gap.reason
         except RequestRefused as error:
             if error.message == COMPACTED_TEXT:

@@ -12,7 +12,7 @@ from kvstore.pb.history_pb2 import HistoryReadableRequest
 
 async def has_unreadable_keys(calls: Failover, revision: int, timeout_s: float) -> bool:
     """Return whether the server reports that `revision` has changed a key that the user may not read. etcd
-    and members of 0.7.0 cannot report it."""
+    cannot report it."""
     request = HistoryReadableRequest(revision=revision)
     try:
         return not (await calls.read(HISTORY_READABLE, request, timeout_s, REQUIRE_LEADER)).readable

@@ -23,7 +23,7 @@ class Source(NamedTuple):
 
 
 async def source_of(calls: Failover) -> Source:
-    """Ask a member. etcd and members of 0.8.0 and earlier releases report no source. Raises ClientError."""
+    """Ask a member. etcd reports no source. Raises ClientError."""
     try:
         found = await calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)
     except RequestRefused as error:

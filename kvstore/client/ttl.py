@@ -34,7 +34,7 @@ _LATE_TEXT: Final = "the TTL ended before the put arrived"
 
 
 class _LatePut(Unavailable, RequestRefused):
-    """A put arrived after its lease had ended. Programs written for 0.7.0 catch this as RequestRefused."""
+    """A put arrived after its lease had ended. The manual promises that this is also a RequestRefused."""
 
     fault: ClassVar[Fault] = "cluster"
 

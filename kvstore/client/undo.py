@@ -104,7 +104,7 @@ class UndoResult:
     """The revision of the last of them; 0 if nothing was written."""
     is_restricted: bool = False
     """True if the user may not read all keys. Whatever the revision did to the others is not undone. That is
-    a conflict, but etcd and members of 0.7.0 cannot report it, so there the undo may have been partial."""
+    a conflict, but etcd cannot report it, so there the undo may have been partial."""
     ack: AckReport | None = None
     """The acknowledgements of the last txn."""
     first_revision: int = 0

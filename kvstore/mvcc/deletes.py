@@ -363,7 +363,7 @@ def write_deferred_slice(
                         event = event_of_index(version.record)
                         size_bytes = len(view.head(event) or b"")
                         removed += version.record, event
-                        if view.get(EVENT + at) is not None:  # written ahead by a release up to 0.2.0
+                        if view.get(EVENT + at) is not None:  # an old state may have it written ahead
                             removed += prefix + at, EVENT + at
                     else:
                         tombstone = tombstone_event(index_key(prefix))

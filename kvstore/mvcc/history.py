@@ -199,8 +199,7 @@ def event_records(view: View, revision: int, after: int = 0) -> Iterator[Record 
             break
         if deleted.revision <= after:
             continue
-        # Skip tombstones that a release up to 0.2.0 may have written ahead at these sub-revisions before it
-        # crashed.
+        # Skip tombstones that an old state may have at these sub-revisions, written ahead before a crash.
         yield from view.items(start, EVENT + pack_revision(deleted.revision, deleted.sub + deleted.count))
         for tombstone in _unwritten(view, deleted):
             if tombstone is None:
@@ -329,7 +328,7 @@ def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> 
             while following is None or following < record:
                 yield following
                 following = next(more, _END)
-            if following == record:  # written ahead by a release up to 0.2.0 (`event_records`)
+            if following == record:  # an old state may have it written ahead (`event_records`)
                 following = next(more, _END)
         yield record
     while following is not _END:

@@ -2,19 +2,18 @@
 
 A client reads, and watches from the revision of the response. On a quiet store that may be the compact
 revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. Its puts do
-anyway. Its tombstones cannot stay in the history: release 0.6.0 would hash them, and never remove them. So
+anyway. Its tombstones cannot stay in the history, which is hashed and must be equal on all members. So
 the sweep moves them, without the values that they have deleted:
 
     prefix | main | sub | key    a delete
     prefix | sweep cursor        the marker: every event of the compact revision up to here is retained
 
-The prefix is that of lease 0, which does not exist, in the index of leased keys. Only there does release
-0.6.0 accept records that it neither reads nor hashes. Earlier releases may not, so a state in their format
-keeps no deletes.
+The prefix is that of lease 0, which does not exist, in the index of leased keys. These records are not
+hashed. A state of format 2 keeps no deletes.
 
 The marker moves in the same batch as the cursor, so a crash cannot part them, and snapshots and backups carry
-both. If release 0.6.0 continues a sweep, its cursor leaves the marker behind. A watch from the compact
-revision then ends as compacted, rather than miss a delete (etcd #18089).
+both. In a state that was swept without keeping them, the marker is missing or behind. A watch from the
+compact revision then ends as compacted, rather than miss a delete (etcd #18089).
 """
 
 from __future__ import annotations
@@ -66,8 +65,3 @@ def outdated(db: Any, compact_revision: int, limit: int) -> list[bytes]:
         start=META_KEPT_DELETES, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
     ) as records:
         return list(islice(records, limit))
-
-
-def left_out(records: Iterable[tuple[bytes, bytes] | None]) -> Iterator[tuple[bytes, bytes] | None]:
-    """Replace the records of this module by yield points, for a backup in the old format."""
-    return (None if each and each[0].startswith(META_KEPT_DELETES) else each for each in records)

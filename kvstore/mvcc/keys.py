@@ -64,16 +64,11 @@ INDEXED = (
 INDEXED_PREFIXES = (LATEST, META + b"lease")
 
 FORMAT = 2
-"""Stored under META_FORMAT; incremented when the layout changes.
-
-    1   no range tombstone is deferred (kvstore.mvcc.deletes)
-"""
-FORMATS_READ = (1, FORMAT)
-"""Opening a state of format 1 upgrades it to format 2, which changes only the format record."""
+"""Stored under META_FORMAT in a state that keeps all values in LevelDB. An empty state begins with it."""
 FORMAT_WITH_LEASES = 3
-"""The format in the header of a backup with leases. Releases that do not know leases refuse to restore it."""
+"""The format in the header of a backup of such a state, if it has leases."""
 FORMAT_WITH_AUTH = 4
-"""The same for a backup with users or roles. An older release would serve its keys to everybody."""
+"""The same if it has users or roles."""
 FORMAT_WITH_VALUE_FILES = 5
 """Stored under META_FORMAT once a state may keep large values in files beside LevelDB (ADR 0039)."""
 

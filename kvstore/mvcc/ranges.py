@@ -113,7 +113,7 @@ def range_over(
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
     revision = request.revision if 0 < request.revision < view.revision else 0
-    # Only for reads: a command must have the same result on members of earlier releases.
+    # Only for reads: the effect of a command never changes (kvstore.commands).
     if revision and isinstance(view, SnapshotView) and gap_end(view, revision):
         raise COMPACTED.error()
     if span.is_empty:
@@ -132,7 +132,7 @@ def range_over(
     late_values = sorts and not by_value and limit > 0 and not request.keys_only
     if page_bytes:
         cut_first = cut_first or not sorts
-    elif revision:  # a txn must fail as too large wherever it does on members of earlier releases
+    elif revision:  # which txns fail as too large must never change (kvstore.commands)
         late_values = False
     headers_only = late_values or (request.keys_only and not by_value)
     fetch = limit + 1 if cut_first and limit else 0

@@ -50,7 +50,7 @@ from kvstore.mvcc.keys import (
 from kvstore.mvcc.range_tombstones import is_deleted
 from kvstore.mvcc.view import SnapshotView
 from kvstore.results import Result
-from kvstore.storage import leveldb, plyvel, repair, slots
+from kvstore.storage import leveldb, migrations, plyvel, slots
 from kvstore.storage.damage import ValueDamaged
 from kvstore.storage.database import StateFacts, read_facts
 from kvstore.storage.engine import Engine
@@ -198,7 +198,7 @@ def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -
                 batch, size_bytes = [], 0
         leveldb.bulk_load(db, batch, facts.format)
         leveldb.sync_level_db(db)
-        repair.record_repaired(slot)
+        migrations.record_repaired(slot)
     slots.activate(slot)
 
 

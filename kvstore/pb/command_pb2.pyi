@@ -11,12 +11,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class Packing(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     PACKING_UNKNOWN: _ClassVar[Packing]
-    PACKING_UPGRADED: _ClassVar[Packing]
-    PACKING_NEW: _ClassVar[Packing]
     PACKING_ALLOWED: _ClassVar[Packing]
 PACKING_UNKNOWN: Packing
-PACKING_UPGRADED: Packing
-PACKING_NEW: Packing
 PACKING_ALLOWED: Packing
 
 class PutsRequest(_message.Message):
@@ -60,7 +56,7 @@ class CheckedCommand(_message.Message):
     def __init__(self, auth_revision: _Optional[int] = ..., command: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., range_start: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "may_go_back", "shortage", "room_bytes", "knows_journals", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "predates_sessions", "predates_value_files", "room_until_aside_bytes", "supports_stepping_aside", "is_collecting", "packing", "predates_checked_commands")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "shortage", "room_bytes", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "room_until_aside_bytes", "is_collecting", "knows_journals", "predates_value_files", "supports_stepping_aside", "packing")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -69,22 +65,19 @@ class PublishRequest(_message.Message):
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     STATE_HASH_FIELD_NUMBER: _ClassVar[int]
     HASH_FORM_FIELD_NUMBER: _ClassVar[int]
-    MAY_GO_BACK_FIELD_NUMBER: _ClassVar[int]
     SHORTAGE_FIELD_NUMBER: _ClassVar[int]
     ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
-    KNOWS_JOURNALS_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_URLS_FIELD_NUMBER: _ClassVar[int]
     ETCD_PATCH_FIELD_NUMBER: _ClassVar[int]
     RECOVERY_FIELD_NUMBER: _ClassVar[int]
     HAS_DISMISSED_RECOVERY_FIELD_NUMBER: _ClassVar[int]
     JOURNAL_FORMAT_FIELD_NUMBER: _ClassVar[int]
-    PREDATES_SESSIONS_FIELD_NUMBER: _ClassVar[int]
-    PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
     ROOM_UNTIL_ASIDE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
     IS_COLLECTING_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_JOURNALS_FIELD_NUMBER: _ClassVar[int]
+    PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
     PACKING_FIELD_NUMBER: _ClassVar[int]
-    PREDATES_CHECKED_COMMANDS_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -93,23 +86,24 @@ class PublishRequest(_message.Message):
     compared: int
     state_hash: int
     hash_form: int
-    may_go_back: bool
     shortage: int
     room_bytes: int
-    knows_journals: bool
     coordinator_urls: _containers.RepeatedScalarFieldContainer[str]
     etcd_patch: int
     recovery: _ack_pb2.Recovery
     has_dismissed_recovery: bool
     journal_format: int
-    predates_sessions: bool
-    predates_value_files: bool
     room_until_aside_bytes: int
-    supports_stepping_aside: bool
     is_collecting: bool
+    knows_journals: bool
+    predates_value_files: bool
+    supports_stepping_aside: bool
     packing: Packing
-    predates_checked_commands: bool
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., may_go_back: _Optional[bool] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., predates_sessions: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., supports_stepping_aside: _Optional[bool] = ..., is_collecting: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ..., predates_checked_commands: _Optional[bool] = ...) -> None: ...
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., room_until_aside_bytes: _Optional[int] = ..., is_collecting: _Optional[bool] = ..., knows_journals: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., supports_stepping_aside: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ...) -> None: ...
+
+class FormatCommand(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class LeaseCommand(_message.Message):
     __slots__ = ("grant", "revoke", "renew", "time", "expire")

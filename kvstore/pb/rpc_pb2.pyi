@@ -585,7 +585,7 @@ class DowngradeVersionTestRequest(_message.Message):
     def __init__(self, ver: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "release", "unreached", "leaderReason", "storageFormat")
+    __slots__ = ("header", "version", "dbSize", "leader", "raftIndex", "raftTerm", "raftAppliedIndex", "errors", "dbSizeInUse", "isLearner", "storageVersion", "dbSizeQuota", "downgradeInfo", "release", "unreached", "leaderReason", "storageFormat", "storageFormatObstacle")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DBSIZE_FIELD_NUMBER: _ClassVar[int]
@@ -603,6 +603,7 @@ class StatusResponse(_message.Message):
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
     LEADERREASON_FIELD_NUMBER: _ClassVar[int]
     STORAGEFORMAT_FIELD_NUMBER: _ClassVar[int]
+    STORAGEFORMATOBSTACLE_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     version: str
     dbSize: int
@@ -620,7 +621,8 @@ class StatusResponse(_message.Message):
     unreached: _containers.RepeatedCompositeFieldContainer[UnreachedMember]
     leaderReason: str
     storageFormat: int
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: _Optional[bool] = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., release: _Optional[str] = ..., unreached: _Optional[_Iterable[_Union[UnreachedMember, _Mapping]]] = ..., leaderReason: _Optional[str] = ..., storageFormat: _Optional[int] = ...) -> None: ...
+    storageFormatObstacle: str
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[str] = ..., dbSize: _Optional[int] = ..., leader: _Optional[int] = ..., raftIndex: _Optional[int] = ..., raftTerm: _Optional[int] = ..., raftAppliedIndex: _Optional[int] = ..., errors: _Optional[_Iterable[str]] = ..., dbSizeInUse: _Optional[int] = ..., isLearner: _Optional[bool] = ..., storageVersion: _Optional[str] = ..., dbSizeQuota: _Optional[int] = ..., downgradeInfo: _Optional[_Union[DowngradeInfo, _Mapping]] = ..., release: _Optional[str] = ..., unreached: _Optional[_Iterable[_Union[UnreachedMember, _Mapping]]] = ..., leaderReason: _Optional[str] = ..., storageFormat: _Optional[int] = ..., storageFormatObstacle: _Optional[str] = ...) -> None: ...
 
 class UnreachedMember(_message.Message):
     __slots__ = ("ID", "reason")

@@ -19,13 +19,3 @@ class SessionsOpenResponse(_message.Message):
     birth_index: int
     floor: int
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., birth_index: _Optional[int] = ..., floor: _Optional[int] = ...) -> None: ...
-
-class SessionsEnableRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class SessionsEnableResponse(_message.Message):
-    __slots__ = ("header",)
-    HEADER_FIELD_NUMBER: _ClassVar[int]
-    header: _rpc_pb2.ResponseHeader
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...

@@ -1,8 +1,8 @@
 """The Snapshot methods of etcdserverpb.Maintenance and quorumlogpb.Maintenance, which stream a backup.
 
-Both send the same backup (kvstore.snapshots.backup). etcd's adds the footer that its clients check, and ours
-can send the old format. At a busy member, etcd's waits for its turn, since its clients do not retry. Ours is
-refused, and our client tries the other members until its timeout.
+Both send the same backup (kvstore.snapshots.backup). etcd's adds the footer that its clients check. At a busy
+member, etcd's waits for its turn, since its clients do not retry. Ours is refused, and our client tries the
+other members until its timeout.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from contextlib import aclosing
 from time import perf_counter
 from typing import Final
 
-from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.errors import TOO_MANY_REQUESTS, ApiError, Code
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb import backup_pb2, rpc_pb2
 from kvstore.server.calls import Call, Reply, StreamMethod
 from kvstore.server.context import ApiContext
@@ -56,7 +57,7 @@ class BackupService:
         ]
 
     async def snapshot(self, request: backup_pb2.SnapshotRequest, call: Call) -> AsyncGenerator[Reply, None]:
-        async with aclosing(self._pieces(call, old_format=not request.accepts_version_2)) as pieces:
+        async with aclosing(self._pieces(call, accepts_version_2=request.accepts_version_2)) as pieces:
             async for piece in pieces:
                 for start in range(0, len(piece) or 1, DATA_BYTES_MAX):  # an empty piece is a heartbeat
                     yield backup_pb2.SnapshotResponse(data=piece[start : start + DATA_BYTES_MAX])
@@ -77,7 +78,7 @@ class BackupService:
         yield rpc_pb2.SnapshotResponse(blob=last[-DIGEST_BYTES:])
 
     async def _pieces(
-        self, call: Call, *, old_format: bool = False, has_footer: bool = False, waiting_max: int = 0
+        self, call: Call, *, accepts_version_2: bool = True, has_footer: bool = False, waiting_max: int = 0
     ) -> AsyncGenerator[bytes, None]:
         """Yield the state as of a moment after the call came in, including all that was acknowledged by then.
         Any member may be asked."""
@@ -89,9 +90,14 @@ class BackupService:
         try:
             async with self._turns:
                 await context.read_barrier(call)
+                if not accepts_version_2 and context.store.format == FORMAT_WITH_VALUE_FILES:
+                    raise ApiError(
+                        Code.FAILED_PRECONDITION,
+                        "etcdserver: a cluster with storage format 5 writes no backup in the old format",
+                    )
                 replica, now_ms = context.replica, int(time.time() * 1000)
                 backup = context.store.backup(
-                    replica.cluster_id, replica.node_id, now_ms, old_format=old_format, has_footer=has_footer
+                    replica.cluster_id, replica.node_id, now_ms, has_footer=has_footer
                 )
                 pieces = paced(backup, self._count_running, context.store.activity)
                 async with aclosing(backup), aclosing(pieces):

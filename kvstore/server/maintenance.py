@@ -19,6 +19,7 @@ from kvstore.errors import (
     RECOVERING,
 )
 from kvstore.mvcc.alarms import TYPES, Alarm
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -94,6 +95,8 @@ class MaintenanceService:
             leaderReason=leader_reason(status),
             storageFormat=context.store.format,
         )
+        if context.store.format != FORMAT_WITH_VALUE_FILES:
+            response.storageFormatObstacle = context.store.format_obstacle or ""
         for member, why in status.unreached.items():
             response.unreached.add(ID=member, reason=why)
         response.errors.extend([*_status_errors(status), *lost, *context.store.damage.status_lines()])
@@ -140,8 +143,7 @@ class MaintenanceService:
         return context.with_header(response, context.store.revision)
 
     def _changes_alarms(self, request: AlarmRequest) -> bool:
-        """Whether `request` needs the log. The first that does rules out a downgrade (command_kinds.py),
-        which a routine `etcdctl alarm disarm` must not do."""
+        """Whether `request` needs the log."""
         if request.action == AlarmRequest.DEACTIVATE:
             return Alarm(request.memberID, request.alarm) in self._context.store.alarms
         return request.action == AlarmRequest.ACTIVATE and request.alarm in TYPES

@@ -17,7 +17,7 @@ from kvstore.errors import applied_fault
 from kvstore.server.calls import Call
 from kvstore.server.context import ApiContext
 from kvstore.snapshots import queries
-from raft import QueriesUnsupported, QueryFailed
+from raft import QueryFailed
 
 logger = logging.getLogger(__name__)
 
@@ -28,13 +28,12 @@ async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
     """Return when the leader has applied all that this member has. Followers get an election timeout to do
     so, since a minority must not block the call. `change` says what was done. Raises ApiError."""
     replica, settings = context.replica, context.settings
-    query_member = getattr(replica, "query_member", None)  # optional in a Replica
-    if query_member is None:
-        return
     query, timeout_s = queries.applied_query(context.store.applied_index), settings.request_timeout_s
     connected = replica.status().connected
     polls = {
-        member: asyncio.create_task(_poll(partial(query_member, member, [query], timeout_s=timeout_s)))
+        member: asyncio.create_task(
+            _poll(partial(replica.query_member, member, [query], timeout_s=timeout_s))
+        )
         for member in replica.members
         if member != replica.node_id
     }
@@ -60,14 +59,11 @@ async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
 
 
 async def _poll(ask: Callable[[], Awaitable[list[bytes]]]) -> bool:
-    """Return True once a member is no longer behind. Releases up to 0.7.0 cannot tell, but as leaders they
-    are the first to learn of every commit."""
+    """Return True once a member is no longer behind."""
     while True:
         try:
             if await ask() != [queries.BEHIND]:
                 return True
-        except QueriesUnsupported:
-            return True
         except QueryFailed as error:
             logger.debug("cannot find out what a member has applied: %s", error)
         await asyncio.sleep(POLL_S)

@@ -20,7 +20,7 @@ ETCD_PATCH: Final = 24
 """This release behaves as this patch release of the series. Before you raise it, check each entry of etcd's
 changelog that a client can observe, and add it to the list in tests/kvstore/server/test_version.py."""
 FIRST_ETCD_PATCH: Final = 1
-"""Reported by the releases that publish none."""
+"""Reported while the others are unknown, and for a record without `etcd_patch`."""
 
 
 def learner_refusal(call: Call) -> ApiError:

@@ -21,9 +21,8 @@
               SHA-256 of everything before it                                                  32
 
 Numbers are big endian, and CRC-32 is zlib's. There is one trailer. Only a backup from etcd's Snapshot RPC has
-the footer, which etcd's clients check; release 0.3.0 and earlier ones refuse it. Keys and values are those
-of kvstore/mvcc/keys.py, without the records that belong to one cluster or member (`is_own`). Version 2
-has each large value once (shared_values.py); release 0.5.0 and earlier ones refuse it.
+the footer, which etcd's clients check. Keys and values are those of kvstore/mvcc/keys.py, without the records
+that belong to one cluster or member (`is_own`). Version 2 has each large value once (shared_values.py).
 
 Writing is a generator: each chunk is produced on demand, so a slow reader costs no memory, and each step is
 as short as a slice of any long read. Reading validates everything. Truncation, a flipped bit and an extra
@@ -49,7 +48,6 @@ from kvstore.mvcc.keys import (
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
     FORMAT_WITH_VALUE_FILES,
-    FORMATS_READ,
     INDEX_END,
     LATEST,
     LATEST_END,
@@ -118,7 +116,7 @@ class SnapshotHeader(NamedTuple):
 
     def check_state_format(self) -> None:
         """Raise SnapshotVersionUnknown unless this release can interpret the records."""
-        known = (*FORMATS_READ, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH, FORMAT_WITH_VALUE_FILES)
+        known = (FORMAT, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH, FORMAT_WITH_VALUE_FILES)
         if self.state_format not in known:
             raise SnapshotVersionUnknown(
                 f"its records have format {self.state_format}, and this program knows {max(known)}"
@@ -176,7 +174,7 @@ def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
             if deleted.lease_id and record.startswith(names):
                 is_left_out = not has_lease(view, record[len(names) :], deleted.lease_id)
         if record == META_LEASE_CLOCK:
-            # It is meaningless without leases, and releases without lease support could not transfer it.
+            # It is meaningless without leases, and a backup of format 2 must not have it.
             is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
         yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
     yield from event_records(view, view.revision)

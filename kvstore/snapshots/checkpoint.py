@@ -30,7 +30,7 @@ from kvstore.storage.engine import Engine
 from raft import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
 
 MARKER: Final = b"\x40"
-"""A chunk of records begins with their format. Releases up to 0.11.0 take this for an unknown one."""
+"""A chunk of records begins with their format. No format has this number."""
 CHUNK_HEADER: Final = Struct(">cQB")
 
 _POSITION: Final = Struct(">IQ")

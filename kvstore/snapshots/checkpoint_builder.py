@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.snapshots.checkpoint import CHUNK_HEADER, MARKER
-from kvstore.storage import leveldb, manifest, plyvel, repair, slots, verification
+from kvstore.storage import leveldb, manifest, migrations, plyvel, slots, verification
 from kvstore.storage.database import Database
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateCorrupt, StateFailed, reason_of
@@ -83,7 +83,7 @@ class CheckpointBuilder:
             raise ValueError(f"a file is damaged: {error.reason}") from error
         except plyvel.CorruptionError as error:
             raise ValueError(f"a file is damaged: {reason_of(error)}") from error
-        repair.record_repaired(self._slot)
+        migrations.record_repaired(self._slot)
         return database
 
     def close(self) -> None:

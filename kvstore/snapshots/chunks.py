@@ -20,7 +20,7 @@ from hashlib import sha256
 from struct import Struct
 from typing import Final
 
-from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_VALUE_FILES, FORMATS_READ
+from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_VALUE_FILES
 from kvstore.snapshots.records import LENGTHS, pack_records, unpack_records
 from raft import SNAPSHOT_CHUNK_BYTES_MAX
 
@@ -125,7 +125,7 @@ class ChunkDecoder:
         return position, unpack_records(data, at)
 
     def _check_format(self, found: int) -> None:
-        known = (*FORMATS_READ, FORMAT_WITH_VALUE_FILES)
+        known = (FORMAT, FORMAT_WITH_VALUE_FILES)
         if found not in known:
             raise ValueError(f"its records have format {found}, and this program knows {max(known)}")
         if self.state_format not in (0, found):

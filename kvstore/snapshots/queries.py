@@ -7,7 +7,9 @@
     IS_INTACT | index                  YES if the state here has reached that log index, and has no known
                                        damage. Otherwise NO
     HAS_APPLIED | index                YES if the state here has reached that log index, and BEHIND if not.
-                                       NO from release 0.7.0, and if the state is unusable
+                                       NO if the state is unusable
+    FITS_NEWEST_FORMAT                 YES if the state here has storage format 5, or is known to fit this
+                                       member's quota and disk in that format. Otherwise NO
 
 The reply to any other query is NO. These bytes are on the wire: never change them.
 """
@@ -23,6 +25,7 @@ from kvstore.storage.damage import ValueId
 VALUE: Final = b"v"
 IS_INTACT: Final = b"i"
 HAS_APPLIED: Final = b"a"
+FITS_NEWEST_FORMAT: Final = b"f"
 
 YES: Final = b"y"
 NO: Final = b"n"

@@ -14,7 +14,7 @@ from kvstore.mvcc.keys import FORMAT, FORMAT_WITH_VALUE_FILES
 from kvstore.snapshots.chunks import ChunkDecoder, position_of
 from kvstore.snapshots.record_checks import RecordChecks
 from kvstore.snapshots.shared_values import unshare_values
-from kvstore.storage import leveldb, repair
+from kvstore.storage import leveldb, migrations
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateFailed, StateWorkStopped
 
@@ -54,7 +54,7 @@ class RecordBuilder:
             raise ValueError("its chunks and its state have different formats")
         self._count(should_stop)
         if self._checks.agree_on_keys:
-            repair.record_repaired(self._slot)
+            migrations.record_repaired(self._slot)
         else:
             database.repair_state(should_stop)
         return database

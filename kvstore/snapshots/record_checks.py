@@ -22,8 +22,8 @@ from kvstore.mvcc.keys import (
     EVENT_HEAD_BYTES,
     EVENT_PUT,
     EVENT_TOMBSTONE,
+    FORMAT,
     FORMAT_WITH_VALUE_FILES,
-    FORMATS_READ,
     HEADER_BYTES,
     INDEX,
     INDEX_PUT,
@@ -124,7 +124,7 @@ class RecordChecks:
 
     def _meta_revision(self, key: bytes, value: bytes) -> int:
         if key == META_FORMAT:
-            if value not in map(META_NUMBER.pack, (*FORMATS_READ, FORMAT_WITH_VALUE_FILES)):
+            if value not in map(META_NUMBER.pack, (FORMAT, FORMAT_WITH_VALUE_FILES)):
                 raise ValueError("its records have another format")
             self._has_format = True
         elif key == META_POSITION:
@@ -158,7 +158,7 @@ class RecordChecks:
     @property
     def agree_on_keys(self) -> bool:
         """Whether the latest versions and the history agree on which keys are live. They do not if a deletion
-        was lost (kvstore.storage.repair), and may not while a large delete is in progress."""
+        was lost (kvstore.storage.migrations), and may not while a large delete is in progress."""
         return not self._unmatched
 
     def end_backup(self, revision: int, compact_revision: int) -> None:

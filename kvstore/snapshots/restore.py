@@ -33,7 +33,7 @@ from kvstore.mvcc.stubs import is_stub
 from kvstore.snapshots.backup import SnapshotSummary, SnapshotUnusable
 from kvstore.snapshots.formats import Reader, open_reader
 from kvstore.snapshots.progress import OnProgress, no_progress
-from kvstore.storage import leveldb, plyvel, repair, slots
+from kvstore.storage import leveldb, migrations, plyvel, slots
 from kvstore.storage.database import Database
 from kvstore.storage.errors import StateFailed, reason_of
 
@@ -58,8 +58,8 @@ class Base(NamedTuple):
 
     @classmethod
     def of(cls, digest: bytes, bump_revision: int, *, mark_compacted: bool) -> Base:
-        """`mark_compacted` changes the state too. It goes into the digest, since earlier releases must be
-        able to read the record."""
+        """`mark_compacted` changes the state too. It goes into the digest, since the stored record has
+        no field for it."""
         return cls(
             hashlib.sha256(digest + b"compacted").digest() if mark_compacted else digest, bump_revision
         )
@@ -167,7 +167,7 @@ def _check(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgr
                 records += not is_own(key)
                 on_progress("checking", records / (summary.records or 1))
         if summary.is_from_etcd:
-            repair.record_repaired(slot)
+            migrations.record_repaired(slot)
         elif records == summary.records:
             database.repair_state()
     except plyvel.Error as error:

@@ -107,7 +107,7 @@ def share_values(
         raise ApiError(
             Code.DATA_LOSS,
             "etcdserver: this member's keys and their history disagree, so a retry here fails again. Use "
-            "another member, or `quorumlog snapshot save --old-format`",
+            "another member, or save the keys with `quorumlog export`",
         )
 
 

@@ -1,7 +1,7 @@
 """Sends a point-in-time snapshot of a store as records, while the store keeps serving.
 
-Members first try the state's files (checkpoint.py). Records serve a receiver of an older release, or with
-little space. And if a file is damaged, reading its records shows that to the sender, which then repairs it.
+Members first try the state's files (checkpoint.py). Records serve a receiver with little space. And if a
+file is damaged, reading its records shows that to the sender, which then repairs it.
 
 It reads from a view (`kvstore.mvcc.view`). Some work may be in progress in the store at that moment:
 

@@ -2,8 +2,8 @@
 
 Read database.py first. leveldb.py opens, flushes and compacts; slots.py selects the directory that holds the
 state, and lists what each crash leaves. opening.py has the steps of a start, and verification.py its checks.
-In the background, sweeper.py removes what is deleted or compacted, and reclaims the space. repair.py repairs
-records that release 0.1.0 may have damaged. old_states.py removes the states that others have replaced.
+In the background, sweeper.py removes what is deleted or compacted, and reclaims the space. migrations.py
+repairs old states when they are opened. old_states.py removes the states that others have replaced.
 
 engine.py joins LevelDB and the files of large values (value_files.py), whose garbage collector.py removes.
 backpressure.py slows down writers when all this cannot keep up. scrub.py looks for damage, and damage.py

@@ -17,7 +17,6 @@ from kvstore.mvcc.exact_ranges import ExactRanges
 from kvstore.mvcc.keys import (
     FORMAT,
     FORMAT_WITH_VALUE_FILES,
-    FORMATS_READ,
     META_ALARMS,
     META_AUTH,
     META_BASE,
@@ -39,10 +38,10 @@ from kvstore.mvcc.predecessors import Predecessors
 from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.view import SnapshotView
-from kvstore.storage import leveldb, plyvel, repair
+from kvstore.storage import leveldb, migrations, plyvel
 from kvstore.storage.engine import Engine
-from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, reason_of, state_failed
-from kvstore.storage.repair import Progress, never
+from kvstore.storage.errors import StateCorrupt, StateFormatUnknown, never, reason_of, state_failed
+from kvstore.storage.migrations import Progress
 
 logger = logging.getLogger(__name__)
 
@@ -148,20 +147,20 @@ class Database:
         leveldb.sync_level_db(self.level_db)
 
     def repair_state(self, should_stop: Callable[[], bool] = never) -> None:
-        """Restore the deletions that the state has lost (kvstore.storage.repair).
+        """Restore the deletions that the state has lost (kvstore.storage.migrations).
 
         Raises StateError, OSError; StateWorkStopped if `should_stop` returned True.
         """
         facts = self.facts
-        progress = Progress(self.level_db, repair.FAMILIES, should_stop)
+        progress = Progress(self.level_db, migrations.FAMILIES, should_stop)
         with state_errors(self.slot):
-            changed = repair.repair_state(
+            changed = migrations.repair_state(
                 self.level_db, facts.revision, facts.swept, facts.range_tombstones, progress.reached
             )
             self.sync()
         if changed:
             logger.warning("repaired %d records that were wrong or missing in %s", changed, self.slot)
-        repair.record_repaired(self.slot)
+        migrations.record_repaired(self.slot)
 
     def size_bytes(self) -> int:
         """Return the size of the state on disk."""
@@ -200,17 +199,15 @@ def read_facts(db: Any, slot: str) -> StateFacts:
         db.put(META_FORMAT, META_NUMBER.pack(FORMAT))
         return StateFacts()
     (found,) = META_NUMBER.unpack(form)
-    if found not in (*FORMATS_READ, FORMAT_WITH_VALUE_FILES):
+    if found not in (FORMAT, FORMAT_WITH_VALUE_FILES):
         raise StateFormatUnknown(slot, found, FORMAT_WITH_VALUE_FILES)
-    if found < FORMAT:
-        db.put(META_FORMAT, META_NUMBER.pack(FORMAT))
     facts = StateFacts()
     position = db.get(META_POSITION, verify_checksums=True)
     if position is not None:
         facts = StateFacts(*POSITION.unpack(position))
     range_tombstones = db.iterator(prefix=META_RANGE_TOMBSTONE, verify_checksums=True)
     return facts._replace(
-        format=max(found, FORMAT),
+        format=found,
         swept=db.get(META_SWEPT, NOTHING_SWEPT, verify_checksums=True),
         base=db.get(META_BASE, b"", verify_checksums=True),
         alarms=unpack_alarms(db.get(META_ALARMS, b"", verify_checksums=True)),

@@ -31,6 +31,11 @@ class StateWorkStopped(StateError):
         super().__init__(f"work on the state in {path} was interrupted")
 
 
+def never() -> bool:
+    """A `should_stop` callback that never stops the work."""
+    return False
+
+
 class StateFailed(StateError):
     """A read or a write of the files under `path` failed, or they cannot be opened."""
 

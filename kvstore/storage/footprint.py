@@ -8,7 +8,7 @@ exactly. That of the tables depends on how well the other records compress.
 from __future__ import annotations
 
 import zlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.mvcc import stubs
 from kvstore.mvcc.keys import EVENT, FORMAT_WITH_VALUE_FILES, HEADER_BYTES
@@ -46,9 +46,18 @@ class Footprint:
         return True
 
 
-def upgraded_bytes(view: SnapshotView, size_bytes: int) -> Sliced[int]:
-    """Estimate what a state of format 2, which has `size_bytes` in use, takes once it is rewritten in
-    format 5. This errs on the high side, since zlib compresses better than LevelDB."""
+class Estimate(NamedTuple):
+    """The space that a state of format 2 takes, now and once it is rewritten in format 5."""
+
+    size_bytes: int
+    upgraded_bytes: int
+    file_bytes: int
+    """The part of `upgraded_bytes` that is in value files."""
+
+
+def estimate_upgrade(view: SnapshotView, size_bytes: int) -> Sliced[Estimate]:
+    """Estimate for a state that has `size_bytes` in use. This errs on the high side, since zlib compresses
+    better than LevelDB."""
     footprint = Footprint(FORMAT_WITH_VALUE_FILES)
     large_count = large_bytes = sampled_bytes = compressed_bytes = worked = 0
     for record, value in view.items(b"", b"\xff"):
@@ -64,4 +73,5 @@ def upgraded_bytes(view: SnapshotView, size_bytes: int) -> Sliced[int]:
             worked = 0
             yield
     rest_bytes = size_bytes - large_bytes * compressed_bytes // max(sampled_bytes, 1)
-    return footprint.file_bytes + min(footprint.table_bytes, max(rest_bytes, 0))
+    table_bytes = min(footprint.table_bytes, max(rest_bytes, 0))
+    return Estimate(size_bytes, footprint.file_bytes + table_bytes, footprint.file_bytes)

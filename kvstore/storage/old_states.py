@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from kvstore.storage import plyvel, slots
 from kvstore.storage.database import Database
-from kvstore.storage.repair import never
+from kvstore.storage.errors import never
 from kvstore.storage.sweeper import Sweeper
 
 logger = logging.getLogger("kvstore.store")  # programs configure their logging by this name

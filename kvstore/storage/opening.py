@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.storage import leveldb, repair, slots, verification
+from kvstore.storage import leveldb, migrations, slots, verification
 from kvstore.storage.collector import make_room_for_replay
 from kvstore.storage.database import Database, state_errors
 from kvstore.storage.errors import StateCorrupt, wrong_base
@@ -54,7 +54,7 @@ def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], l
             slot = slots.make_slot(path)
             database = Database(leveldb.open_level_db(slot, create=True), slot)
             on_error.callback(database.close)
-            repair.record_repaired(slot)
+            migrations.record_repaired(slot)
             slots.sync_slot(slot)
             if not lost_reason:
                 slots.activate(slot)
@@ -85,7 +85,7 @@ def _open_active(slot: str, should_stop: Callable[[], bool]) -> tuple[Database, 
 
 def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Database:
     is_suspect = _had_corrupt_table(slot)
-    is_repaired = repair.is_repaired(slot)
+    is_repaired = migrations.is_repaired(slot)
     try:
         engine = leveldb.open_level_db(slot)
     except StateCorrupt as error:
@@ -96,7 +96,7 @@ def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Da
             # LevelDB's lock is held by now, so these belong to no other process.
             slots.remove_disposable(os.path.dirname(slot), [slot])
             if is_repaired:
-                repair.record_repaired(slot)
+                migrations.record_repaired(slot)
             verification.check_table_sizes(engine)
             if is_suspect:
                 logger.info("verifying the tables in %s, since an earlier run found one corrupt", slot)
@@ -104,7 +104,7 @@ def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Da
                 os.unlink(os.path.join(slot, leveldb.CORRUPT_MARKER))
             database = Database(engine, slot)
             if not is_repaired:
-                logger.info("checking the state in %s, as after an interrupted start or release 0.1.0", slot)
+                logger.info("checking the state in %s, as after an interrupted start or an upgrade", slot)
                 database.repair_state(should_stop)
             engine.files.record_newest()
             make_room_for_replay(engine, should_stop)

@@ -47,7 +47,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.storage import value_files
-from kvstore.storage.errors import StateCorrupt, StateFailed
+from kvstore.storage.errors import StateCorrupt
 from raft import sync_file, sync_path
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ ACTIVE_NAME: Final = "active"
 _ACTIVE_NEW: Final = "active.new"
 _DISPOSABLE: Final = "DISPOSABLE"
 _DAMAGED: Final = "damaged"
-"""Releases up to 0.7.0 gave a corrupt slot this name."""
+"""The name that a corrupt slot may have in an old directory."""
 _SLOT: Final = re.compile(r"slot-(\d{6,15})")
 _ACTIVE_BYTES_MAX: Final = 64
 LEVEL_DB_CURRENT: Final = "CURRENT"
@@ -70,15 +70,8 @@ MANIFEST_PREFIX: Final = "MANIFEST-"
 def active_slot(path: str) -> str | None:
     """Return the directory that holds the state; None if there is none, as before the first start.
 
-    Raises StateCorrupt, StateFailed, OSError.
+    Raises StateCorrupt, OSError.
     """
-    if LEVEL_DB_CURRENT in _names_in(path):
-        raise StateFailed(
-            path,
-            "a build before release 0.1.0 made it, and kept its files directly there. What to do: make "
-            "the directory slot-000001 in it, move all its files in there, and write the line slot-000001 "
-            "into a file named active beside it",
-        )
     name, pointer = _active_name(path), os.path.join(path, ACTIVE_NAME)
     if name is None:
         return None

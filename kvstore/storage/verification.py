@@ -21,7 +21,7 @@ from kvstore.storage import leveldb, plyvel, slots
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateCorrupt, StateWorkStopped
 from kvstore.storage.manifest import BLOCK_BYTES, FINAL_TYPES, FRAGMENT_HEADER
-from kvstore.storage.repair import REPAIRED_NAME
+from kvstore.storage.migrations import REPAIRED_NAME
 
 _REWRITTEN: Final = ("LOCK", REPAIRED_NAME)
 _MANIFEST_LINE: Final = re.compile(rb"(MANIFEST-[0-9]{1,20})\n")

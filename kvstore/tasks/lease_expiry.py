@@ -35,7 +35,7 @@ from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.replica import propose_own
-from kvstore.server.command_kinds import can_allow
+from kvstore.server.command_kinds import unaware_members
 from raft import AcksMissing, RaftError
 
 if TYPE_CHECKING:
@@ -170,7 +170,7 @@ class LeaseExpiry:
             return False
         if CommandKind.LEASE not in replica.command_kinds:
             # The leases were restored from a backup.
-            if can_allow(self._context, CommandKind.LEASE):
+            if not unaware_members(self._context, CommandKind.LEASE):
                 await replica.allow_command_kind(CommandKind.LEASE, timeout_s=self._timeout_s)
             return False
         if replica.term != self._term:

@@ -273,9 +273,7 @@ class SpaceWatch:
         members, written_bytes = self._context.replica.members, self._context.store.written_bytes
         voters = {member for member, info in members.items() if not info.is_learner}
         limits = [
-            self._published_room(each)
-            for each in published
-            if each.member_id in voters and each.supports_stepping_aside and not each.shortage
+            self._published_room(each) for each in published if each.member_id in voters and not each.shortage
         ]
         rooms = [each.left_bytes(written_bytes) if each.room_bytes else math.inf for each in limits]
         # Members collect at different times, which must not make equal disks look unequal.

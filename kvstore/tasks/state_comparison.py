@@ -1,16 +1,14 @@
 """Compares the members' states regularly, to find a difference whatever its cause.
 
-    begun     The leader publishes a comparison. So each member applies it at the same log index, and
-              hashes its state as of that index, in the background and at a limited rate.
-    hashed    Each member publishes that it has begun, and then its hash, in the record that also has its
-              name. The log replicates it to all. The next comparison waits until all have done so.
-    judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
-              exits, and its next start rebuilds the state. If there is no majority, and the members that are
-              still hashing cannot make one, nobody can tell which state is right, and all report that.
-    alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes (kvstore.server.alarms).
-              It lasts while the next comparison runs, and comparisons are repeated until it ends.
-
-A member that runs release 0.1.0 keeps these records, but hashes nothing.
+begun     The leader publishes a comparison. So each member applies it at the same log index, and
+          hashes its state as of that index, in the background and at a limited rate.
+hashed    Each member publishes that it has begun, and then its hash, in the record that also has its
+          name. The log replicates it to all. The next comparison waits until all have done so.
+judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
+          exits, and its next start rebuilds the state. If there is no majority, and the members that are
+          still hashing cannot make one, nobody can tell which state is right, and all report that.
+alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes (kvstore.server.alarms).
+          It lasts while the next comparison runs, and comparisons are repeated until it ends.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from kvstore.snapshots import queries
 from kvstore.storage.damage import POLL_S, ValueId
 from kvstore.storage.errors import StateError
 from kvstore.store import Store
-from raft import Node, NodeId, QueriesUnsupported, QueryFailed
+from raft import Node, NodeId, QueryFailed
 
 logger = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ class StateRepair:
 
     async def _fetch(self, values: list[ValueId]) -> tuple[list[ValueId], set[ValueId]]:
         """Repair `values` from the other members. Return those that remain damaged, and those for which a
-        member can offer only a snapshot: it has compacted them, or runs a release that sends no values."""
+        member can offer only a snapshot, since it has compacted them."""
         left_behind: set[ValueId] = set()
         problems = []
         for member in self._reachable():
@@ -129,7 +129,6 @@ class StateRepair:
                 replies = await self._ask(member, [*map(queries.value_query, values)], size_bytes)
             except QueryFailed as error:
                 problems.append(str(error))
-                left_behind.update(values if isinstance(error, QueriesUnsupported) else ())
                 continue
             missing = []
             for value, reply in zip(values, replies, strict=True):

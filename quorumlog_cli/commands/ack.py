@@ -334,16 +334,10 @@ def _leader_ack(args: argparse.Namespace) -> LeaderAck:
 
 def run_show(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
-        from dataclasses import replace
-
         heard, silent = await _ask_all(client)
         if not heard:
             raise silent[0]
         best = _best(heard)
-        if best.health is None:  # the leader has not been upgraded yet
-            best = replace(
-                best, health=next((a.health for a in heard.values() if a.health and a.leader), None)
-            )
         if output.is_json:
             output.json({**_status_json(best), "counters": {e: dict(a.counters) for e, a in heard.items()}})
         else:

@@ -15,47 +15,33 @@ if TYPE_CHECKING:
 
 _HELP = """\
 With sessions, the commands and the Python client retry a put, del or txn until their timeout, and it takes
-effect exactly once. A new cluster has sessions from the start. In one that was upgraded from release 0.4.0 or
-earlier, enable them once you are sure that you will not downgrade: they cannot be turned off again.
+effect exactly once. Sessions switch on by themselves, as soon as all members support them.
 """
 
 _EXAMPLES = """\
 examples:
   quorumlog sessions status
-  quorumlog sessions enable
 """
 
 
 def add_arguments(subparsers: Any) -> None:
     """Register sessions with its commands."""
     sessions = subparsers.add_parser(
-        "sessions", help="show or enable exactly-once writes", description=_HELP, epilog=_EXAMPLES
+        "sessions", help="show whether writes are exactly-once", description=_HELP, epilog=_EXAMPLES
     )
     commands = sessions.add_subparsers(
         title="commands", dest="sessions_command", metavar="COMMAND", required=True
     )
     add_command(commands, "sessions status", run_status, "show whether sessions are enabled")
-    add_command(commands, "sessions enable", run_enable, "enable sessions, which rules out a downgrade")
 
 
 def run_status(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
-        return _print(output, is_enabled=await client.sessions_enabled())
+        is_enabled = await client.sessions_enabled()
+        if output.is_json:
+            output.json({"enabled": is_enabled})
+        else:
+            output.line("sessions are enabled" if is_enabled else "sessions are not enabled")
+        return Exit.OK
 
     return run(args, action, is_write=False)
-
-
-def run_enable(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        await client.sessions_enable()
-        return _print(output, is_enabled=True)
-
-    return run(args, action, is_write=True)
-
-
-def _print(output: Output, *, is_enabled: bool) -> Exit:
-    if output.is_json:
-        output.json({"enabled": is_enabled})
-    else:
-        output.line("sessions are enabled" if is_enabled else "sessions are not enabled")
-    return Exit.OK

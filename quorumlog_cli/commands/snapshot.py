@@ -111,12 +111,6 @@ def add_arguments(subparsers: Any) -> None:
         help="with --data-dir, if the state is damaged: save the intact keys without their history, and list "
         "the lost ones",
     )
-    save.add_argument(
-        "--old-format",
-        action="store_true",
-        help="write a backup that release 0.5.0 can restore, even if the cluster has a newer storage format. "
-        "It is up to twice as large",
-    )
 
     status = add_command(
         commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
@@ -209,7 +203,7 @@ def run_save(args: argparse.Namespace) -> Exit:
 
         with _part_file(path) as part:
             try:
-                await _receive(client, part.file, old_format=args.old_format)
+                await _receive(client, part.file)
                 summary = _verify(part.file)
                 part.commit(replaces=args.force)
             except OSError as error:
@@ -254,7 +248,7 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
                 args.data_dir, f"{name}.", directory, has_log=not args.without_log, salvages=args.salvage
             )
             with held as stopped:
-                stopped.member.save(part.file, old_format=args.old_format)
+                stopped.member.save(part.file)
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except (StorageError, StateError) as error:
@@ -377,14 +371,14 @@ def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
         )
 
 
-async def _receive(client: Client, file: BinaryIO, *, old_format: bool) -> None:
+async def _receive(client: Client, file: BinaryIO) -> None:
     """Write a backup to `file`. If its member fails midway, start over at another."""
     from kvstore.client import Unavailable
 
     failures = []
     for _ in range(_SAVE_ATTEMPTS):
         try:
-            return await _receive_once(client, file, old_format=old_format)
+            return await _receive_once(client, file)
         except Unavailable as error:
             failures.append(error)
         if not file.tell():  # the client has tried all endpoints
@@ -394,12 +388,12 @@ async def _receive(client: Client, file: BinaryIO, *, old_format: bool) -> None:
     raise failures[0]
 
 
-async def _receive_once(client: Client, file: BinaryIO, *, old_format: bool) -> None:
+async def _receive_once(client: Client, file: BinaryIO) -> None:
     """Write the stream to `file`, and show progress on a terminal."""
     began = time.monotonic()
     size = 0
     with Progress() as progress:
-        async with aclosing(client.snapshot(old_format=old_format)) as pieces:
+        async with aclosing(client.snapshot()) as pieces:
             async for piece in pieces:
                 file.write(piece)
                 size += len(piece)

@@ -170,7 +170,7 @@ def save_moment(args: argparse.Namespace, file: BinaryIO) -> list[str]:
             raise ArchiveRefused(_refusal(survey, target, survey.damage[:1]))
         try:
             with TemporaryDirectory(prefix=f"{name}.", dir=parent) as work:
-                replay.save(survey, args.revision, work, file, progress.bar, old_format=args.old_format)
+                replay.save(survey, args.revision, work, file, progress.bar)
         except StateFailed as error:  # its message is for the operator of a member
             cause = error.__cause__
             raise OSError(reason_of(cause if isinstance(cause, Exception) else error)) from None

@@ -41,7 +41,7 @@ BASE_RETRY_S_MAX: Final = 600.0
 UNSYNCED_BYTES_MAX: Final = 8 * 1024 * 1024
 """A base is synced as it grows, so that a sync of the log never waits for much of it."""
 
-_TOO_OLD: Final = "a continuous backup needs a member of quorumlog 0.12.0 or later: upgrade the cluster"
+_UNSUPPORTED: Final = "a continuous backup needs a member of quorumlog, but no endpoint is one"
 
 T = TypeVar("T")
 
@@ -171,7 +171,7 @@ class Archiver:
         self, after: int | None, timeout_s: float | None = None, hedge_s: float = HEDGE_S
     ) -> ArchiveLogResponse:
         """Ask one member after the other. Raises _LogCompacted, ArchiveRefused, ClientError."""
-        too_old: set[str] = set()
+        unsupported: set[str] = set()
         compacted: set[str] = set()
 
         async def ask(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:
@@ -181,15 +181,15 @@ class Archiver:
             except RequestRefused as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-                too_old.add(endpoint)
+                unsupported.add(endpoint)
             else:
                 self._check_origin(response.origin)
                 if response.HasField("record"):
                     return response
                 compacted.add(endpoint)
-            if len(too_old | compacted) == len(self._client.endpoints):
-                raise _LogCompacted if compacted else ArchiveRefused(_TOO_OLD)
-            raise Unavailable(_TOO_OLD, code="UNAVAILABLE", endpoint=endpoint)
+            if len(unsupported | compacted) == len(self._client.endpoints):
+                raise _LogCompacted if compacted else ArchiveRefused(_UNSUPPORTED)
+            raise Unavailable(_UNSUPPORTED, code="UNAVAILABLE", endpoint=endpoint)
 
         try:
             return await self._client._calls.first_answer(ask, timeout_s, hedge_s)

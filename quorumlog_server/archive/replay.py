@@ -34,8 +34,6 @@ def save(
     work: str,
     target: BinaryIO,
     on_progress: OnProgress,
-    *,
-    old_format: bool = False,
 ) -> None:
     """Write a backup of the moment that `survey` has planned. `revision`: stop at the write that makes this
     revision. `work`: an empty scratch directory. Raises ArchiveRefused, FileDamaged, StateError, OSError."""
@@ -51,7 +49,7 @@ def save(
             raise ArchiveRefused(f"the replay has reached revision {store.revision} instead of {revision}")
 
         async def write() -> None:
-            async for piece in store.backup(survey.cluster_id, 0, moment.time_ms, old_format=old_format):
+            async for piece in store.backup(survey.cluster_id, 0, moment.time_ms):
                 target.write(piece)
                 on_progress("saving", min(target.tell() / size_bytes, 1.0))
 

@@ -27,9 +27,9 @@ from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.snapshots.restore import Base, restore_state
 from quorumlog_server.backup.report import Survivor, backup_recovery
 from quorumlog_server.files.etcd_data import has_etcd_data
-from quorumlog_server.files.etcd_marker import MARKER_NAME, mark
 from quorumlog_server.files.restored_note import RESTORED_NAME, write_note
 from quorumlog_server.ids import cluster_id
+from quorumlog_server.migrations import MARKER_NAME, mark
 from raft import DataDirectory, InitialMember, NodeId, sync_path
 
 NEW_NAMES: Final = ("state", RESTORED_NAME, MARKER_NAME, "identity.json")

@@ -36,7 +36,7 @@ def check_first_start(data_dir: str, etcd_data_dir: str) -> list[str]:
 
 def check_left_behind(path: str) -> list[str]:
     """Return a warning if etcd has data at `path`, although a member may start: it was given another
-    directory, or an earlier release has made it there."""
+    directory, or it exists there already."""
     if not has_etcd_data(path):
         return []
     return [f"{path} has etcd's data, which this member does not serve. To move it, {HOW_TO_MIGRATE}"]

@@ -25,12 +25,12 @@ from typing import Final
 
 from kvstore import Store, shown_with_tls
 from quorumlog_server.files import set_aside
-from quorumlog_server.files.etcd_marker import has_member, mark
 from quorumlog_server.files.restored_note import forget_base, read_base, write_base
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.ids import cluster_id
 from quorumlog_server.member.certificates import transport_options
 from quorumlog_server.member.waiting import Waiting
+from quorumlog_server.migrations import has_member, mark
 from quorumlog_server.settings.flags import ServeConfig
 from raft import (
     NO_NODE,

@@ -32,7 +32,7 @@ from quorumlog_server.member.fault_injection import start_fault_injection
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.node import catch_up, start_node
 from quorumlog_server.member.ports import explain_to_probes, listen_for_probes, log_addresses, serve_clients
-from quorumlog_server.member.rejoin import finish_rejoining
+from quorumlog_server.member.rejoin import delete_outdated
 from quorumlog_server.member.run import EndedEarly, Run
 from quorumlog_server.member.tasks import compact, publish, run_coordinator, watch_space
 from raft import DataDirectory, LogStalled, address_of, bootstrap, check_can_listen
@@ -65,7 +65,7 @@ async def start_parts(run: Run) -> None:
     node.serve_joins(StoreJoinPolicy(config, store))
     if config.auto_join:
         run.spawn(bootstrap.finish_joining(node, config.name), "promotion")
-        run.spawn(finish_rejoining(config, node, context), "rejoining")
+        run.spawn(delete_outdated(node), "rejoining")
     log_addresses(config, directory)
     run.host.on_started(node, monitor)
 

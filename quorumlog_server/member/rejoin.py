@@ -26,7 +26,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from kvstore import ApiContext, publish_labels
 from quorumlog_server.files import second_cluster, set_aside
 from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.restored_note import DamagedNote
@@ -110,17 +109,6 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
         else "What to do: check this disk, and delete that directory",
     )
     take_place(config, place, rejoining.incarnation).close()
-
-
-async def finish_rejoining(config: ServeConfig, node: Node, context: ApiContext) -> None:
-    """Complete the return of an evicted machine, if this is one. Run this as a task after every start."""
-    old = set_aside.outdated(config.data_dir).get(node.node_id)
-    if old and config.labels is None and (labels := await asyncio.to_thread(_logged_labels, old)):
-        await _catch_up(node)
-        own = node.members.get(node.node_id)
-        if own is not None and not own.labels:  # a leader of release 0.8.0 adds a learner without labels
-            await publish_labels(context, labels)
-    await delete_outdated(node)
 
 
 async def delete_outdated(node: Node) -> None:

@@ -14,7 +14,7 @@ UNREADY_REASON: Final = "this member is starting or stopping"
 async def answer_unready(request: Request, reason: str = UNREADY_REASON) -> Response:
     """Answer that the member is alive, and does not serve for `reason`.
 
-    A start may take minutes: the member replays a long log, upgrades the state of an earlier release, or
+    A start may take minutes: the member replays a long log, migrates an old state, or
     gets a lost state from another member. A supervisor that restarted it meanwhile would make it start over.
     """
     if request.path == "/livez" or request.path.startswith("/livez/"):

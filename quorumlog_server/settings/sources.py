@@ -32,6 +32,10 @@ SWITCH_VALUES: Final = {
 }
 """What Go accepts for a switch, in lower case."""
 
+_REMOVED_VARIABLES: Final = (ENV_PREFIX + "UPGRADE_FINISHED", ENV_PREFIX + "UPGRADE_STORAGE")
+"""An unknown variable only causes a warning. But whoever sets one of these may expect to hold back a step
+that cannot be undone."""
+
 _FILE_BYTES_MAX: Final = 1024 * 1024
 """A file with every setting has a few kilobytes. A wrong path may name a backup, or an endless device."""
 
@@ -158,6 +162,11 @@ def own_settings(
 ) -> dict[str, str]:
     """Return the text of each setting that a flag, one of our variables or the TOML file provides."""
     from_file = _read_toml(file, options, faults) if file else {}
+    faults += [
+        f"{name}: this setting was removed, since new features switch on by themselves. What to do: unset it"
+        for name in _REMOVED_VARIABLES
+        if given(environ, name)
+    ]
     values = {}
     for option in options:
         flag = getattr(arguments, option.name.replace("-", "_"), None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +17,8 @@ from kvstore.server.differences import Differences
 from kvstore.server.maintenance import OUTPACED
 from kvstore.server.room import Shortage
 from kvstore.server.room import reason as shortage_reason
+from kvstore.storage.footprint import Estimate
+from kvstore.tasks.features import obstacle
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
 from quorumlog_cli.doctor.examination import _numbers
@@ -215,7 +218,7 @@ def test_nothing_is_wrong() -> None:
         (
             Facts([seen(1), seen(2, release="1.1")], MEMBERS[:2]),
             "",
-            "different versions: n1 an older one, n2 1.1",
+            "different versions: n1 etcd, n2 1.1",
             "upgrade",
         ),
         (replace(WELL, attention=3), "", "3 distributed transactions need attention", "tx list --attention"),
@@ -547,23 +550,10 @@ def test_no_data_directory(tmp_path: Path) -> None:
     assert "is not a data directory" in outcome.stderr
 
 
-@pytest.mark.parametrize(
-    ("formats", "is_suggested"),
-    [((2, 2, 2), True), ((2, 2, 0), False), ((2, 5, 5), False), ((5, 5, 5), False)],
-)
-def test_the_storage_upgrade_is_suggested_once_all_members_know_it(
-    formats: tuple, is_suggested: bool
-) -> None:
-    observed = [
-        replace(each, status=replace(each.status, storage_format=number))
-        for each, number in zip(WELL.seen, formats, strict=True)
-    ]
-    found = diagnose(Facts(observed, MEMBERS))
-    assert len(found) == is_suggested
-    assert all(each.advice.endswith("quorumlog storage upgrade") and not each.is_urgent for each in found)
-
-
-def test_packing_is_suggested_to_a_cluster_that_has_the_newest_storage_format() -> None:
-    observed = [replace(each, status=replace(each.status, storage_format=5)) for each in WELL.seen]
-    [found] = diagnose(Facts(observed, MEMBERS, is_unpacked=True))
-    assert found.advice.endswith("quorumlog storage upgrade") and not found.is_urgent
+def test_a_member_without_space_for_the_newest_format_is_named_with_the_cure() -> None:
+    first, *others = WELL.seen
+    why = obstacle(Estimate(3_400_000, 18_000_000, 17_000_000), 15_000_000, math.inf)
+    short = replace(first, status=replace(first.status, storage_format_obstacle=why))
+    [found] = diagnose(Facts([short, *others], MEMBERS))
+    assert found.where == "n1" and "would take about 18.0 MB" in found.what and not found.is_urgent
+    assert found.advice.startswith("Raise --quota-backend-bytes from 15000000 to at least 20000000")

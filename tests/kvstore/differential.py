@@ -46,7 +46,7 @@ from kvstore.slices import Sliced, run_at_once
 from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, backup_records
 from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.restore import Base, restore_state
-from kvstore.storage import repair
+from kvstore.storage import migrations
 from kvstore.store import Store, open_or_rebuild
 from raft import Command
 from tests.kvstore.model import Model, assert_same
@@ -64,7 +64,7 @@ STEPS = 160
 HELD_MAX = 6
 
 
-def _mend_nothing(*state: Any, repair_state: Callable[..., int] = repair.repair_state) -> int:
+def _mend_nothing(*state: Any, repair_state: Callable[..., int] = migrations.repair_state) -> int:
     assert not repair_state(*state), "a deletion was lost"
     return 0
 
@@ -495,7 +495,7 @@ class History:
 
 def run_history(seed: int, directory: Path) -> int:
     """Run the history of a seed in the new `directory`; return how many commands it had."""
-    with limits_restored(), patch.object(repair, "repair_state", _mend_nothing):
+    with limits_restored(), patch.object(migrations, "repair_state", _mend_nothing):
         world = History(seed, directory)
         try:
             for _ in range(STEPS):

@@ -276,4 +276,4 @@ async def test_a_server_without_the_service_is_named(make_cluster, tmp_path):
     """etcd refuses the methods as the releases before 0.12.0 do."""
     cluster = await started(make_cluster(kind="etcd", size=1))
     _, err = await snapshot("follow", tmp_path / "archive", "--endpoints", cluster.endpoints[0], status=1)
-    assert "needs a member of quorumlog 0.12.0 or later" in err
+    assert "needs a member of quorumlog" in err

@@ -18,7 +18,6 @@ from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster.cluster import LocalCluster, run, wait_until
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.value_files import damage
-from tests.support.releases import python_arguments, since
 
 pytestmark = [pytest.mark.slow, pytest.mark.ours]
 
@@ -104,24 +103,3 @@ async def test_a_single_member_is_scrubbed_and_salvaged(make_cluster: MakeCluste
     assert status == 0 and "lost: the key 'k7', written at revision" in said
     _, said = await quorumlog(*save, "--salvage", "--force", "-w", "json")
     assert [b64decode(lost["key"]) for lost in json.loads(said)["lost_keys"]] == [b"k7"]
-
-
-async def test_beside_older_members_a_value_is_repaired_once_one_is_upgraded(make_cluster, tmp_path):
-    source = tmp_path / "release"
-    since("0.6.0")[0].unpack(source)
-    cluster = make_cluster()
-    cluster.start(0)
-    for index in (1, 2):
-        command, member = cluster.command(index), cluster.members[index]
-        old = [sys.executable, *python_arguments(source, "quorumlog"), *command[command.index("serve") :]]
-        member.process = cluster.spawn(old, member.log_path)
-    await fill(cluster)
-    damage(cluster.members[0].data_dir, VALUES["k7"])
-    async with Client(cluster.endpoints) as client:
-        assert (await client.get("k7")).value == VALUES["k7"]
-    await run(ETCDCTL, f"--endpoints={cluster.endpoints[0]}", "--command-timeout=1s", "get", "k7")
-    await until_logged(cluster, 0, "answers no queries")
-    await cluster.stop(1)
-    cluster.start(1)
-    await until_logged(cluster, 0, "damaged values repaired")
-    assert len(cluster.running()) == 3

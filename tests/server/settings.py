@@ -18,7 +18,7 @@ def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def use(data_dir: str) -> None:
-    """Make a member's directory as releases up to 0.4.0 do."""
+    """Make a member's directory without the marker for etcd's variables."""
     member = new_member()
     DataDirectory.open(data_dir, node_id=member.node_id, members=member.members).close()
 

@@ -15,8 +15,8 @@ from kvstore import AutoCompaction
 from kvstore.server.grpc_server import GrpcServerSettings
 from ngrpc.restrictions import Restrictions
 from quorumlog_cli.main import build_parser
-from quorumlog_server.files.etcd_marker import MARKER_NAME
 from quorumlog_server.member.data_directory import open_directory
+from quorumlog_server.migrations import MARKER_NAME
 from quorumlog_server.settings.addresses import TlsFiles
 from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, Refused, variable_of
 from quorumlog_server.settings.flags import OPTIONS, ServeConfig, load
@@ -284,7 +284,7 @@ def test_a_member_that_was_restored_alone_is_named_although_its_cluster_is_said_
     assert "began with other addresses (http://localhost:2380)" in caplog.text
 
 
-# Members of earlier releases ---------------------------------------------------------------------------
+# Members without the marker ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("args", [(), ("--data-dir", "old"), ("--data-dir", "from-variables")])

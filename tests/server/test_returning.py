@@ -20,8 +20,6 @@ from tests.support.kvstore.replicas import LocalReplica
 from tests.support.ports import free_port
 from tests.support.raft.cluster import until
 
-ZONE = (("zone", "new"),)
-
 
 async def test_a_member_that_is_away_tells_a_joining_one_why() -> None:
     listen, options = [f"127.0.0.1:{free_port()}"], TransportOptions()
@@ -67,18 +65,3 @@ async def test_only_outdated_data_of_this_cluster_is_deleted_and_only_after_catc
     barrier.side_effect = None
     await task
     assert set_aside.directories(data_dir) == [damaged, foreign]
-
-
-@pytest.mark.parametrize(("flag", "listed", "calls"), [(None, (), 1), (ZONE, (), 0), (None, ZONE, 0)])
-async def test_a_machine_restores_labels_that_an_older_leader_has_dropped(
-    tmp_path, monkeypatch, flag, listed, calls
-):
-    old = set_aside.move(str(tmp_path), 7)
-    monkeypatch.setattr(rejoin, "_logged_labels", {old: (("zone", "old"),)}.get)
-    monkeypatch.setattr(rejoin, "publish_labels", publish := AsyncMock())
-    config = SimpleNamespace(data_dir=str(tmp_path), labels=flag)
-    members = {7: SimpleNamespace(labels=listed)}
-    node = AsyncMock(config=config, node_id=7, removed_members=(), is_learner=False, members=members)
-    await rejoin.finish_rejoining(config, node, None)
-    assert [call.args[1] for call in publish.await_args_list] == [(("zone", "old"),)] * calls
-    assert not set_aside.directories(str(tmp_path))

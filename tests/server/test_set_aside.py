@@ -16,10 +16,10 @@ from kvstore.client import Client
 from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_server.files import set_aside
-from quorumlog_server.files.etcd_marker import MARKER_NAME, ignores_variables
 from quorumlog_server.member import rejoin
 from quorumlog_server.member.data_directory import open_directory
 from quorumlog_server.member.join import empty_member
+from quorumlog_server.migrations import MARKER_NAME, ignores_variables
 from raft import DataDirectory, inspect_directory
 from raft.bootstrap import find_owner
 from tests.support.members import config_for, running, served

@@ -235,6 +235,11 @@ def test_a_mistyped_variable_is_reported_with_a_suggestion() -> None:
     assert told("QUORUMLOG_QQQQ") == [f"'QUORUMLOG_QQQQ' {tail}"]
 
 
+def test_the_variable_of_a_removed_switch_is_refused() -> None:
+    [fault] = faults(env={"QUORUMLOG_UPGRADE_FINISHED": "false"})
+    assert fault.startswith("QUORUMLOG_UPGRADE_FINISHED: this setting was removed")
+
+
 def test_variables_of_others_are_no_mistake() -> None:
     kubernetes = ("SERVICE_HOST", "SERVICE_PORT_CLIENT", "PORT", "PORT_2379_TCP_ADDR", "PEERS_PORT_2380_TCP")
     script = (Path(__file__).parents[2] / "cluster.sh").read_text(encoding="utf-8")

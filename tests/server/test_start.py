@@ -20,7 +20,7 @@ from kvstore import ApiContext
 from kvstore.client import Client, RequestRefused
 from kvstore.errors import SERVER_STOPPED
 from kvstore.mvcc.keys import INDEX
-from kvstore.storage import repair
+from kvstore.storage import migrations
 from kvstore.storage.leveldb import mark_corrupt
 from quorumlog_cli.commands import serve
 from quorumlog_server.files.disk_reserve import DiskReserve
@@ -116,7 +116,7 @@ async def test_signals_and_probes_work_during_the_upgrade_of_an_old_state(
     async with running(config), Client(config.listen_client_urls, timeout_s=15) as client:
         await served(client)
     slot = active_slot(str(tmp_path / "state"))
-    os.unlink(os.path.join(slot, repair.REPAIRED_NAME))
+    os.unlink(os.path.join(slot, migrations.REPAIRED_NAME))
 
     answers = {}
 
@@ -131,11 +131,11 @@ async def test_signals_and_probes_work_during_the_upgrade_of_an_old_state(
             sleep(0.001)
         return 0
 
-    monkeypatch.setattr(repair, "repair_state", look)
+    monkeypatch.setattr(migrations, "repair_state", look)
     member = Member(config)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, member.stop)
     await member.run()
-    assert not repair.is_repaired(slot)
+    assert not migrations.is_repaired(slot)
     assert answers == {"/livez": 200, "/readyz": 503, "/health?serializable=true": 200, "/health": 503}
 
 

@@ -2,7 +2,7 @@
 
 Ours come first (sources.py). Then come the flags that only etcd has, and then etcd's YAML file or, without
 one, the ETCD_* variables: as in etcd, the file disables them.
-quorumlog_server.files.etcd_marker says which members ignore them.
+quorumlog_server.migrations says which members ignore them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvstore.text.words import unquoted
 from quorumlog_server.environment import BYTE_ORDER_MARK, given
 from quorumlog_server.files.etcd_data import check_left_behind
-from quorumlog_server.files.etcd_marker import MARKER_NAME, has_member, ignores_variables
+from quorumlog_server.migrations import MARKER_NAME, has_member, ignores_variables
 from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, variable_of
 from quorumlog_server.settings.etcd.yaml_file import is_yaml, read_yaml
 from quorumlog_server.settings.sources import (
@@ -131,7 +131,7 @@ def _from_environment(
         )
         if is_moved and has_member(followed) and not ignores_variables(followed):
             findings.faults.append(
-                f"{without} has a member of an earlier release, but etcd's variables name another, in "
+                f"{without} has a member that ignores etcd's variables, but they name another, in "
                 f"{followed}. What to do: choose one with --data-dir"
             )
         return {}

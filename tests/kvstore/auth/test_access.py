@@ -393,18 +393,6 @@ def test_every_member_must_be_there_to_enable_authentication(disabled: Server) -
     assert not disabled.store.auth.is_enabled
 
 
-def test_users_are_added_only_once_all_members_know_the_command(disabled: Server) -> None:
-    replica, add = disabled.replica, pb.AuthUserAddRequest(name="eve")
-    replica.command_kinds = ()
-    disabled.apply(PublishRequest(member_id=replica.node_id, name="old", command_kinds=bytes([6, 7, 8])))
-    assert "old must be upgraded first" in disabled.call(None, "Auth/UserAdd", add)
-    disabled.apply(PublishRequest(member_id=replica.node_id, command_kinds=bytes([CommandKind.AUTH])))
-    disabled.call(None, "Auth/AuthDisable", pb.AuthDisableRequest())
-    assert not replica.command_kinds and "eve" not in disabled.store.auth.users
-    disabled.call(None, "Auth/UserAdd", add)
-    assert replica.command_kinds == (CommandKind.AUTH,) and "eve" in disabled.store.auth.users
-
-
 def test_a_change_is_logged_without_its_password(server: Server, caplog, monkeypatch) -> None:
     proposed, propose = [], server.replica.propose
     monkeypatch.setattr(

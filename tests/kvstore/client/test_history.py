@@ -141,7 +141,7 @@ async def test_it_fails_at_the_end_if_the_server_may_have_dropped_events(
     async with Client(ours, timeout_s=60) as client:
         await write_large_revisions(client, key)
         monkeypatch.setattr(stored_history, "FOUND_BYTES_MAX", 1000)
-        monkeypatch.setattr(history, "_CAUGHT_UP_TEXT", "what release 0.7.0 never says")
+        monkeypatch.setattr(history, "_CAUGHT_UP_TEXT", "what the server never says")
         deletes = 0
         with pytest.raises(RequestRefused, match=r"may lack changes.*too many events"):
             async for event in client.history_prefix(key):

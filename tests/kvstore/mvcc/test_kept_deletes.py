@@ -145,22 +145,17 @@ async def test_the_next_compaction_removes_them(store, last):
 
 
 def test_removing_them_leaves_a_revision_without_deletes_whole(store):
-    """Release 0.6.0, and a backup in the old format, know only the cursor."""
     sweep_all(compact(write(store, ALL)))
     fill(store, PutRequest(key=b"config"))
     sweep_all(compact(store))
     assert store._swept == compaction.swept_whole(store.revision) and not kept(store)
 
 
-@pytest.mark.parametrize("old_format", [False, True])
-async def test_only_a_backup_in_the_new_format_has_them(store, tmp_path, old_format):
+async def test_a_backup_has_them(store, tmp_path):
     sweep_all(compact(write(store, ALL)))
-    restored(
-        b"".join([piece async for piece in store.backup(1, 2, 3, old_format=old_format)]), tmp_path / "b"
-    )
+    restored(b"".join([piece async for piece in store.backup(1, 2, 3)]), tmp_path / "b")
     with closing(Store(str(tmp_path / "b"))) as copy:
-        assert kept(copy) == ([] if old_format else kept(store))
-        assert copy.events_begin == store.revision + old_format
+        assert kept(copy) == kept(store) and copy.events_begin == store.revision
 
 
 def test_the_old_storage_format_keeps_none(store):

@@ -17,9 +17,8 @@ from kvstore.offline import salvage
 from kvstore.offline.salvage import Losses
 from kvstore.offline.stopped_member import StoppedMember
 from kvstore.pb.auth_state_pb2 import AuthCommand
-from kvstore.pb.command_pb2 import LeaseCommand
+from kvstore.pb.command_pb2 import FormatCommand, LeaseCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.snapshots.restore import restore_state
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState
@@ -36,7 +35,7 @@ OLD = Random("old").randbytes(2000)
 LARGE = {b"large%d" % number: Random(number).randbytes(2000) for number in range(4)}
 SMALL_VALUES = {b"small%03d" % number: Random(f"small {number}").randbytes(300) for number in range(200)}
 REQUESTS = [
-    StorageUpgradeRequest(),
+    FormatCommand(),
     LeaseCommand(grant={"id": LEASE, "ttl_s": 60}),
     AuthCommand(role_add={"name": "reader"}),
     PutRequest(key=b"large0", value=OLD),
@@ -99,7 +98,7 @@ class Member:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["active", "marked", "not named", "set aside by 0.7.0"])
+@pytest.mark.parametrize("place", ["active", "marked", "not named", "named damaged"])
 async def test_a_damaged_value_costs_its_key_and_an_old_version_nothing(tmp_path, place):
     later = PutRequest(key=b"later")
     member = Member(tmp_path, later)
@@ -109,7 +108,7 @@ async def test_a_damaged_value_costs_its_key_and_an_old_version_nothing(tmp_path
         (member.files[0].parent / "CORRUPT").touch()
     if place == "not named":
         Path(member.state, "active").write_bytes(b"?")
-    if place == "set aside by 0.7.0":
+    if place == "named damaged":
         member.files[0].parent.rename(tmp_path / "damaged")
         Store.wipe(member.state)
         Store(member.state, base=BASE).close()

@@ -26,13 +26,12 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from kvstore.server import command_kinds
 from raft import NoQuorum
 from tests.kvstore.server.alarm_requests import ask
 from tests.kvstore.transfer import install
 from tests.support.etcd import running_etcd
 from tests.support.kvstore.helpers import fill
-from tests.support.kvstore.replicas import LocalMember, LocalReplica, LocalServer
+from tests.support.kvstore.replicas import LocalReplica, LocalServer
 from tests.support.kvstore.rpc import Client, Failure
 
 NOSPACE, CORRUPT = AlarmType.NOSPACE, AlarmType.CORRUPT
@@ -158,15 +157,6 @@ async def test_alarms_are_listed_without_a_leader(context: ApiContext) -> None:
     assert await listed(context) == [(5, NOSPACE)]
     with pytest.raises(ApiError, match="no leader"):
         await ask(context, ALARM, disarm(NOSPACE))
-
-
-async def test_only_activating_needs_all_members_upgraded(context: ApiContext, monkeypatch) -> None:
-    monkeypatch.setattr(command_kinds, "FIRST_PUBLICATION_S", 0.0)
-    context.replica.members = {**context.replica.members, 0xB: LocalMember((), incarnation=7)}
-    assert await listed(context) == await listed(context, disarm(NOSPACE)) == []
-    with pytest.raises(ApiError, match="b must be upgraded first"):
-        await ask(context, ALARM, activate(NOSPACE))
-    assert not context.replica.command_kinds and not context.store.alarms
 
 
 async def test_bad_requests_and_too_many_alarms_are_refused(context: ApiContext) -> None:

@@ -444,8 +444,6 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         ("Auth/Authenticate", AuthenticateRequest(name="ada")),
         *((f"Auth/{name}", b"") for name in AUTH_METHODS),
         ("/quorumlogpb.Sessions/Open", b""),
-        ("/quorumlogpb.Sessions/Enable", b""),
-        ("/quorumlogpb.Storage/Upgrade", b""),
         ("/quorumlogpb.History/Readable", b""),
         ("/quorumlogpb.History/Source", b""),
         ("/quorumlogpb.Ack/Set", ack_pb2.AckSetRequest()),
@@ -455,7 +453,6 @@ def test_a_learner_serves_next_to_nothing(three: LocalServer, client: Client) ->
         answer = client.call(method, request)
         assert told(answer) == ("UNAVAILABLE", "rpc not supported for learner"), method
     assert not isinstance(client.call("/quorumlogpb.Ack/Get", ack_pb2.AckGetRequest()), Failure)
-    assert client.channel.unary_unary("/quorumlogpb.Storage/Estimate")(b"", timeout=20)
     assert client.channel.unary_unary("/quorumlogpb.Archive/Log")(b"", timeout=20)
     assert list(client.channel.unary_stream("/quorumlogpb.Archive/Base")(b"", timeout=20))
     [kv] = client.call("KV/Range", RangeRequest(key=b"k", serializable=True)).kvs

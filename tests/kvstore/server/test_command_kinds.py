@@ -46,7 +46,7 @@ async def refusal(context: ApiContext) -> ApiError:
     return caught.value
 
 
-def test_the_first_release_knew_these() -> None:
+def test_every_log_may_hold_these() -> None:
     assert {kind for kind in CommandKind if kind <= FIRST_KINDS_MAX} == {1, 2, 3, 4, 5}
 
 
@@ -82,11 +82,13 @@ async def test_an_allowed_kind_stays_allowed_when_a_member_is_added(context: Api
     assert not context.replica.changes
 
 
-async def test_a_kind_is_not_allowed_while_an_older_release_leads(context: ApiContext) -> None:
-    for member_id in (OWN, 0xB):
-        publish(context, member_id, "n", later_kinds())
-    context.replica.is_leader_old = True
-    assert (await refusal(context)).retryable
+@pytest.mark.parametrize("has_record", [False, True])
+async def test_a_member_that_is_down_holds_back_no_common_kind(context: ApiContext, has_record: bool) -> None:
+    await publish_member(context, "n1", ())
+    if has_record:
+        publish(context, 0xB, "n2", b"")
+    await context.allow(CommandKind.LEASE, LocalCall())
+    assert context.replica.command_kinds == (CommandKind.LEASE,)
 
 
 def test_a_command_of_a_later_release_ends_this_one(store: Store) -> None:

@@ -12,12 +12,11 @@ import ngrpc
 from kvstore.client import Client, Compare, Delete, Put, Range, RequestRefused, Txn
 from kvstore.commands import CommandKind
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
-from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.election_pb2 import CampaignRequest, LeaderKey, ProclaimRequest, ResignRequest
 from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.server import ApiSettings
-from tests.support.kvstore.replicas import LocalServer, command_of
+from tests.support.kvstore.replicas import LocalServer
 
 RESERVED = [b"r/", b"r/a", b"r/\xff"]
 OTHERS = [b"a", b"r", b"r.\xff", b"r0", b"z"]
@@ -142,16 +141,14 @@ async def test_a_txn_deletes_everything_and_puts_a_key_again(server, client, key
     assert done.responses[1].deleted == 2 and await stored(client) == RESERVED
 
 
-async def test_only_a_put_into_a_narrowed_range_needs_all_members_upgraded(server, client):
-    outdated = PublishRequest(member_id=server.replica.node_id, name="old")
-    server.run(server.replica.propose(command_of(outdated), timeout_s=60))
+async def test_only_a_put_into_a_narrowed_range_needs_another_kind(server, client):
     server.replica.command_kinds = ()
-    with pytest.raises(RequestRefused, match="old must be upgraded first"):
-        await client.txn(Txn().then(Delete(*EVERYTHING), Put("a", "new")))
     with pytest.raises(RequestRefused, match="duplicate key"):
         await client.txn(Txn().then(Delete("a", "z"), Put("a", "new")))
     done = await client.txn(Txn().then(Delete(*EVERYTHING), Put("z", "new")))
-    assert done.responses[0].deleted == len(OTHERS)
+    assert done.responses[0].deleted == len(OTHERS) and not server.replica.command_kinds
+    await client.txn(Txn().then(Delete(*EVERYTHING), Put("a", "new")))
+    assert server.replica.command_kinds == (CommandKind.OVERLAPPING_TXN,)
 
 
 async def test_a_delete_that_only_the_leader_acknowledges_spares_the_prefix(server, client):

@@ -58,7 +58,7 @@ import pytest
 from kvstore import ApiContext, ApiError, Store, publish_member
 from kvstore.mvcc.keys import Span
 from kvstore.pb.auth_pb2 import Permission
-from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.pb.command_pb2 import FormatCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import (
     AuthRoleAddRequest,
     AuthRoleGrantPermissionRequest,
@@ -80,7 +80,6 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.server.lease import LeaseService
 from kvstore.server.version import etcd_version
 from kvstore.server.watch import WatchService
@@ -178,7 +177,7 @@ async def next_response(stream: WatchStream) -> WatchResponse:
 
 @pytest.mark.parametrize("is_swept", [False, True])
 async def test_a_watch_from_the_compact_revision_gets_its_delete(store: Store, is_swept: bool) -> None:
-    fill(store, StorageUpgradeRequest(), PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"))
+    fill(store, FormatCommand(), PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"))
     fill(store, PutRequest(key=b"b"), CompactionRequest(revision=3))
     if is_swept:
         sweep_all(store)

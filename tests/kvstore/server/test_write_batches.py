@@ -15,14 +15,12 @@ from kvstore import (
     ApiSettings,
     Store,
     accelerated,
-    allow_put_batches,
     build_methods,
-    publish_member,
 )
 from kvstore.batches import check_small_write
-from kvstore.commands import CommandKind, encode_command, later_kinds
+from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import INVALID_COMMAND
-from kvstore.pb.command_pb2 import PublishRequest, PutsRequest
+from kvstore.pb.command_pb2 import PutsRequest
 from kvstore.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -37,7 +35,7 @@ from kvstore.server.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.store import GROUP_REVISIONS_MAX
 from raft import AckState, Command, Overloaded, PolicyUnmet
 from tests.support.kvstore.helpers import until
-from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
+from tests.support.kvstore.replicas import LocalCall, LocalReplica, command_of
 
 OWN = LocalReplica.node_id
 
@@ -302,52 +300,3 @@ async def test_an_unmet_policy_names_the_revision_of_each_txn(txns: Txns) -> Non
     txns.replica.meets_policy_late = True
     errors = await txns(create(b"a"), create(b"b"))
     assert [str(error)[-11:] for error in errors] == ["revision 2)", "revision 3)"]
-
-
-# -- the permission ----------------------------------------------------------------------------------------
-
-
-async def published(store: Store, *before: PublishRequest) -> tuple[int, ...]:
-    """Start a member beside another one, after what was published `before`. Return what is allowed then."""
-    replica = LocalReplica(store)
-    replica.members = {**replica.members, 0xB: LocalMember(("http://127.0.0.1:2",), incarnation=7)}
-    context = ApiContext(store, replica)
-    for index, request in enumerate(before, 1):
-        data = encode_command(CommandKind.PUBLISH, request.SerializeToString())
-        store.apply([Command(index, 1, data)], index)
-    await publish_member(context, "n1", ())
-    await allow_put_batches(context)
-    return tuple(replica.command_kinds)
-
-
-NEW = PublishRequest(member_id=0xB, command_kinds=later_kinds())
-EARLIER = PublishRequest(member_id=0xB, command_kinds=bytes([CommandKind.PUTS, CommandKind.LEASE]))
-"""It knows shared puts, but not shared txns."""
-OLD = PublishRequest(member_id=0xB)
-UPGRADED = PublishRequest(member_id=0xB, command_kinds=later_kinds(), may_go_back=True)
-
-FULL = PublishRequest(member_id=0xB, command_kinds=later_kinds(), shortage=1)
-
-
-async def test_a_new_cluster_allows_batches_and_sessions(store: Store) -> None:
-    assert await published(store, NEW) == (
-        CommandKind.PUTS,
-        CommandKind.TXNS,
-        CommandKind.SESSION,
-        CommandKind.WRITES,
-    )
-
-
-async def test_only_what_every_member_knows_is_allowed(store: Store) -> None:
-    assert await published(store, EARLIER) == (CommandKind.PUTS,)
-
-
-@pytest.mark.parametrize(
-    "before",
-    [(), (OLD,), (UPGRADED,), (FULL,), (NEW, PublishRequest(member_id=OWN))],
-    ids=["not here yet", "an older release", "upgraded", "a full disk", "upgraded itself"],
-)
-async def test_a_member_that_may_go_back_or_has_no_space_prevents_it(
-    store: Store, before: tuple[PublishRequest, ...]
-) -> None:
-    assert await published(store, *before) == ()

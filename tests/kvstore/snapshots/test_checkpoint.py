@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
+from kvstore.pb.command_pb2 import FormatCommand
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.slices import run_at_once
 from kvstore.snapshots import checkpoint, checkpoint_builder
 from kvstore.snapshots.checkpoint import CHUNK_HEADER, MARKER, CheckpointSource
@@ -48,7 +48,7 @@ def overwrite(store, seed=0, key_bytes=3):
 @pytest.fixture
 def sender(store):
     """A store with a table, a value file, and writes that only its WAL has."""
-    fill(store, StorageUpgradeRequest())
+    fill(store, FormatCommand())
     overwrite(store)
     store.flush()
     overwrite(store, 1)

@@ -6,14 +6,14 @@ import io
 import zlib
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvstore import ApiError, Store
 from kvstore.mvcc import keys, stubs
+from kvstore.pb.command_pb2 import FormatCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.snapshots import chunks, shared_values, source
 from kvstore.snapshots.backup import (
     SnapshotDamaged,
@@ -49,7 +49,7 @@ def upgraded(store: Store) -> Store:
     fill(store, PutRequest(key=b"k-before", value=large(b"before")))
     fill(
         store,
-        StorageUpgradeRequest(),
+        FormatCommand(),
         PutRequest(key=b"k0", value=large(b"replaced")),
         PutRequest(key=b"k0", value=large(b"live")),
         PutRequest(key=b"k0\x00", value=large(b"zero")),
@@ -64,7 +64,9 @@ def upgraded(store: Store) -> Store:
 
 
 async def backup(store: Store, *, old_format: bool = False) -> bytes:
-    return b"".join([piece async for piece in store.backup(1, 2, 3, old_format=old_format)])
+    """`old_format`: version 1, which shares no value, as a state of format 2 with these records writes it."""
+    with patch.object(store, "format", keys.FORMAT if old_format else store.format):
+        return b"".join([piece async for piece in store.backup(1, 2, 3)])
 
 
 def reader(data: bytes) -> SnapshotReader:
@@ -89,7 +91,7 @@ async def test_each_large_value_is_sent_once(upgraded: Store, other: Store) -> N
 
 async def test_the_formats_stay_old_until_the_upgrade(store: Store) -> None:
     fill(store, PutRequest(key=b"k", value=large(b"live")))
-    assert await backup(store) == await backup(store, old_format=True)
+    assert int.from_bytes((await backup(store))[8:12]) == 1
     [chunk] = taken(store)
     assert chunk.data[0] == 2 and chunk.data.count(large(b"live")) == 2
 
@@ -161,11 +163,10 @@ async def test_leaving_out_values_has_yield_points(upgraded: Store, monkeypatch:
 
 async def test_a_key_without_its_event_is_not_dropped_silently(upgraded: Store) -> None:
     upgraded._db.put(keys.LATEST + b"orphan", keys.pack_header(2, 2, 1, 0) + large(b"orphan"))
-    with pytest.raises(ApiError, match="--old-format"):
+    with pytest.raises(ApiError, match="Use another member"):
         await backup(upgraded)
     with closing(upgraded.open_snapshot()) as held, pytest.raises(ApiError, match="disagree"):
         pieces(held)
-    assert large(b"orphan") in await backup(upgraded, old_format=True)
 
 
 def test_invalid_marked_events_are_refused(store: Store) -> None:

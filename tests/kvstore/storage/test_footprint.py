@@ -10,7 +10,6 @@ import pytest
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.storage import leveldb
-from kvstore.storage.footprint import upgraded_bytes
 from tests.support.kvstore.helpers import fill
 
 
@@ -28,7 +27,7 @@ async def test_the_estimate_is_close_however_the_values_compress(store, tmp_path
     fill(store, *(PutRequest(key=b"l%d" % (i % 15), value=large(i, 10_000)) for i in range(20)))
     fill(store, *(PutRequest(key=b"s%d" % i, value=small(i, 800)) for i in range(200)))
     store.flush()
-    estimate = await store.read(lambda view: upgraded_bytes(view, store.usage().in_use_bytes))
+    estimate = (await store.estimate_newest_format()).upgraded_bytes
     (tmp_path / "rewritten").mkdir()
     with closing(leveldb.open_level_db(str(tmp_path / "rewritten"), create=True)) as db:
         leveldb.bulk_load(db, list(store._db.iterator()), FORMAT_WITH_VALUE_FILES)

@@ -102,7 +102,6 @@ READS = {
     "hash": Store.hash_all,
     "hash of revisions": lambda store: store.hash_revisions(0),
     "backup": saved,
-    "old backup": lambda store: saved(store, old_format=True),
 }
 
 

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from kvstore import ApiContext
-from kvstore.commands import CommandKind, encode_command, later_kinds
+from kvstore.commands import CommandKind, encode_command
 from kvstore.lock_leases import LOCK_LEASES
 from kvstore.mvcc.leases import ADVANCE_MS_MAX, Lease
-from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime, PublishRequest
+from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store import Store
 from kvstore.tasks.lease_expiry import LEASES_AT_ONCE_MAX, LeaseExpiry, Stopwatch
@@ -354,10 +354,6 @@ async def test_a_leader_of_a_term_that_is_over_ends_no_locks(
     assert LOCK in store.leases.ids()
 
 
-async def test_leases_of_a_backup_wait_until_all_members_know_leases(clocked: Clocked) -> None:
+async def test_leases_of_a_backup_expire_although_a_member_has_published_nothing(clocked: Clocked) -> None:
     await clocked.half_seconds(9)
-    assert clocked.replica.command_kinds == () and clocked.store.leases.clock_ms == 0
-    own = PublishRequest(member_id=clocked.replica.node_id, command_kinds=later_kinds())
-    await clocked.replica.propose(encode_command(CommandKind.PUBLISH, own.SerializeToString()), timeout_s=1)
-    await clocked.half_seconds(6)
     assert clocked.replica.command_kinds == (CommandKind.LEASE,) and not clocked.store.leases

@@ -286,10 +286,7 @@ def test_the_overshoot_does_not_make_equal_disks_unequal(trio: Trio, store: Stor
     store.published_at = dict.fromkeys((1, 2), store.written_bytes)
     for free_bytes, can in ((1499, False), (1500, True)):
         room_bytes = LIMITS.room_bytes(Space(free_bytes), before=0)
-        others = [
-            PublishRequest(member_id=each, room_bytes=room_bytes, supports_stepping_aside=True)
-            for each in (1, 2)
-        ]
+        others = [PublishRequest(member_id=each, room_bytes=room_bytes) for each in (1, 2)]
         assert watch._can_step_aside(others) is can
 
 
@@ -415,14 +412,12 @@ async def test_two_of_three_that_are_full_at_once_both_stay(trio: Trio) -> None:
     assert not trio.aside and not await trio.members[1].takes_writes()
 
 
-@pytest.mark.parametrize("other", ["down", "learner", "older"])
+@pytest.mark.parametrize("other", ["down", "learner"])
 async def test_a_full_member_stays_if_the_majority_needs_it(trio: Trio, other: str) -> None:
     if other == "down":
         trio.connected.remove(2)
-    elif other == "learner":
-        trio.members[3].replica.members[2] = LocalMember((), 0, True)
     else:
-        await change_published(trio.members[2].context, supports_stepping_aside=False)
+        trio.members[3].replica.members[2] = LocalMember((), 0, True)
     trio.members[3].space = FULL
     await trio.look(3)
     await trio.publish(3)

@@ -12,10 +12,10 @@ from kvstore import ApiContext, StateCorrupt, StateRepair, Store
 from kvstore.commands import CommandKind
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.snapshots import queries
-from kvstore.state import State, ValueUnavailable
+from kvstore.state import ValueUnavailable
 from kvstore.store import open_provisionally
 from kvstore.tasks import state_repair
-from raft import InitialMember, MemoryNetwork, Node, NodeConfig, QueriesUnsupported, QueryFailed
+from raft import InitialMember, MemoryNetwork, Node, NodeConfig, QueryFailed
 from tests.support.kvstore.helpers import ask, compact_request, everything, until
 from tests.support.kvstore.replicas import LocalCall, command_of
 from tests.support.kvstore.value_files import damage, with_value_files
@@ -138,20 +138,6 @@ async def test_a_member_that_has_missed_the_last_copy_rebuilds_its_state(cluster
     await cluster.start(3)
     await cluster.settle()
     assert await content(cluster.stores[3]) == VALUES
-
-
-async def test_beside_older_members_a_read_fails_and_a_write_leads_to_a_rebuild(cluster, monkeypatch):
-    monkeypatch.delattr(State, "answer_query")
-    with pytest.raises(QueriesUnsupported):
-        await cluster.nodes[3].query_member(1, [queries.intact_query(1)])
-    await cluster.forget_log()
-    cluster.damage(3)
-    with pytest.raises(ValueUnavailable):
-        await content(cluster.stores[3])
-    await cluster.until_failed(3, 3)
-    assert cluster.stores[3]._failure is None
-    await cluster.write(1, NEEDS_K1)
-    await until(lambda: isinstance(cluster.stores[3]._failure, StateCorrupt))
 
 
 async def test_nobody_discards_a_state_if_all_copies_of_a_value_are_damaged(cluster):

@@ -246,7 +246,6 @@ ROWS = [
     returns("member_list", lambda client, _: client.member_list()),
     returns("compact", lambda client, _: client.compact(2)),
     returns("sessions_enabled", lambda client, _: client.sessions_enabled()),
-    returns("storage_upgrade", lambda client, _: client.storage_upgrade()),
     returns("backup", backup),
     command_put,
     prints("get", "get KEY", "old"),

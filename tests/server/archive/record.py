@@ -42,9 +42,8 @@ async def record(directory: Path, data: Path) -> None:
     config = config_for(data)
     async with running(config), Client(config.advertise_client_urls) as client:
         await served(client)
-        await client.put("old format", "v" * 2000)
+        await client.put("first", "v" * 2000)
         await archive(client, directory)
-        await client.storage_upgrade()
         await client.put("leased", "v" * 2000, lease=await client.lease_grant(3600, lease_id=7))
         await asyncio.gather(*(client.put(f"batch/{number}", "v") for number in range(5)))
         await client.auth.user_add("root", "secret")

@@ -95,7 +95,6 @@ async def test_a_restart_resumes_and_leaves_finished_files_alone(client, directo
         with pytest.raises(ArchiveRefused, match="another `quorumlog snapshot follow`"):
             await run(client, directory)
     before = {path: path.read_bytes() for path in directory.iterdir()}
-    await client.storage_upgrade()
     missed = [(await client.put(f"k{n}", "v" * 5000)).header.revision for n in range(5)]
     async with following(client, directory):
         await client.delete_prefix("k")

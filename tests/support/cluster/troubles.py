@@ -86,7 +86,6 @@ class TroubledCluster(LocalCluster):
                 await client.member_add(self.members[LEARNER].peer_url, is_learner=True)
                 self.start(LEARNER)
                 await self.wait_whole()
-                await client.storage_upgrade()
                 await client.ack_set(AckSettings(replicas=2, counts_learners=True, wait_timeout_ms=20_000))
             for member in self.members:
                 member.joins = True  # so a later start lists the present addresses

@@ -13,9 +13,8 @@ from typing import Any, NamedTuple
 from kvstore import ApiContext, ApiSettings, LeaseExpiry, Store, build_methods
 from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.auth_state_pb2 import AuthCommand
-from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
+from kvstore.pb.command_pb2 import FormatCommand, LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.pb.storage_pb2 import StorageUpgradeRequest
 from kvstore.server.client_port import ClientPort
 from kvstore.server.grpc_server import GrpcServerSettings
 from kvstore.slices import run_at_once
@@ -34,6 +33,7 @@ from raft import (
     Command,
     LeaderAck,
     PolicyUnmet,
+    QueryFailed,
     WriteFate,
 )
 from raft.core.types import Membership
@@ -45,7 +45,7 @@ KINDS = {
     CompactionRequest: CommandKind.COMPACT,
     LeaseCommand: CommandKind.LEASE,
     PublishRequest: CommandKind.PUBLISH,
-    StorageUpgradeRequest: CommandKind.FORMAT,
+    FormatCommand: CommandKind.FORMAT,
     AuthCommand: CommandKind.AUTH,
     AlarmRequest: CommandKind.ALARM,
 }
@@ -115,7 +115,7 @@ class LocalMember:
 class LocalReplica:
     """Implements kvstore.replica.Replica. If `failure` is set, it is raised instead of doing anything.
 
-    To propose the kinds of later releases, list them in `command_kinds`.
+    To propose the kinds above FIRST_KINDS_MAX, list them in `command_kinds`.
     """
 
     def __init__(self, store: Store) -> None:
@@ -130,8 +130,8 @@ class LocalReplica:
         self.removed_members: tuple[int, ...] = ()
         self.command_kinds: tuple[int, ...] = ()
         self.quiet_s = 0.0
-        self.is_leader_old = False
-        """Whether the leader's release knows no kinds of commands."""
+        self.stores: dict[int, Store] = {}
+        """The states of the other members that answer queries."""
         self.connected: frozenset[int] = frozenset()
         self.is_log_stalled = self.is_recovering = False
         self.missing: tuple[str, ...] = ()
@@ -238,8 +238,12 @@ class LocalReplica:
 
     async def allow_command_kind(self, kind: int, *, timeout_s: float) -> None:
         await self._change("kind", kind)
-        if not self.is_leader_old:
-            self.command_kinds = (*self.command_kinds, kind)
+        self.command_kinds = (*self.command_kinds, kind)
+
+    async def query_member(self, node_id: int, asked: Sequence[bytes], *, timeout_s: float) -> list[bytes]:
+        if node_id not in self.stores:
+            raise QueryFailed(f"member {node_id:x} has not replied")
+        return [self.stores[node_id].answer_query(query) for query in asked]
 
     async def set_labels(self, node_id: int, labels: Mapping[str, str], *, timeout_s: float) -> None:
         wanted = tuple(sorted(labels.items()))

@@ -8,7 +8,7 @@ from random import Random
 import bcrypt
 import pytest
 
-from kvstore.mvcc import kept_deletes, keys
+from kvstore.mvcc import keys
 from kvstore.pb import lease_pb2
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, SnapshotUnusable
@@ -50,7 +50,7 @@ async def test_a_round_trip_gives_the_swept_state(seed: int, store: Store) -> No
     for each in (records, expected_records):
         each.pop(keys.META_SWEPT, None)
     # The store has the old format, which keeps no deletes.
-    assert dict(filter(None, kept_deletes.left_out(records.items()))) == expected_records
+    assert {k: v for k, v in records.items() if not k.startswith(keys.META_KEPT_DELETES)} == expected_records
     assert summary.header[5:7] == expected.header[5:7] == (store.revision, store.compact_revision)
 
 

@@ -1,4 +1,4 @@
-"""The repair removes deleted records that have reappeared in a state written by release c576c7b."""
+"""The repair removes deleted records that have reappeared in a state without the marker MENDED."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import pytest
 from kvstore.mvcc import deletes
 from kvstore.mvcc.keys import EVENT, INDEX, LATEST, pack_revision
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from kvstore.storage import plyvel, repair
+from kvstore.storage import migrations, plyvel
 from kvstore.storage.deletion_backlog import touch
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateWorkStopped
 from kvstore.storage.leveldb import MEMTABLE_BYTES_MAX
-from kvstore.storage.repair import split_records
+from kvstore.storage.migrations import split_records
 from kvstore.storage.value_files import ValueFiles
 from kvstore.store import Store, open_provisionally
 from tests.kvstore.transfer import install, records
@@ -82,7 +82,7 @@ def as_an_earlier_version_leaves(store: Store, lost: dict[bytes, bytes]) -> None
         store._db.put(record, value)
     store.flush()
     store.close()
-    os.unlink(os.path.join(active_slot(store._path), repair.REPAIRED_NAME))
+    os.unlink(os.path.join(active_slot(store._path), migrations.REPAIRED_NAME))
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_a_delete_under_way_is_left_alone(store: Store, monkeypatch: pytest.Monk
 def test_a_state_is_looked_through_once(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is checked again if another program has opened it meanwhile."""
     looks: list[Any] = []
-    monkeypatch.setattr(repair, "repair_state", lambda *state: looks.append(state) or 0)
+    monkeypatch.setattr(migrations, "repair_state", lambda *state: looks.append(state) or 0)
     fill(store, PutRequest(key=b"k"))
     for _ in range(2):
         store.close()
@@ -189,8 +189,8 @@ def test_a_look_that_was_stopped_begins_again_at_the_next_start(store: Store, re
 def test_a_long_look_says_how_far_it_is(
     store: Store, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(repair, "REPORT_S", 0.0)
-    caplog.set_level("INFO", repair.__name__)
+    monkeypatch.setattr(migrations, "REPORT_S", 0.0)
+    caplog.set_level("INFO", migrations.__name__)
     fill(store, *(PutRequest(key=b"%04d" % i, value=random.Random(i).randbytes(2000)) for i in range(600)))
     as_an_earlier_version_leaves(store, {})
     Store(store._path).close()

@@ -1,9 +1,8 @@
-r"""Restores deletions that a state has lost, before anything reads it.
+r"""The store's migration at opening: restores the deletions that a state without the marker MENDED has lost.
 
-This serves only upgrades from release 0.1.0. That release read through LevelDB snapshots
-(`kvstore.mvcc.view` explains why that is unsafe), and let two large deletes of one txn share a record. So in
-a state that it has written, deleted records may have reappeared, or may reappear in a later LevelDB
-compaction:
+Such a state may have been read through LevelDB snapshots (`kvstore.mvcc.view` explains why that is unsafe),
+and two large deletes of one txn may share a record in it. So deleted records may have reappeared, or may
+reappear in a later LevelDB compaction:
 
     c   of a key that was deleted                   its history says so, or is gone altogether
     k   of a version that was compacted away        its `r` record is missing
@@ -19,7 +18,13 @@ value cannot be recovered: then the state is corrupt.
 
 The pass takes a while for a large state and may be interrupted at any point: the next start restarts it. A
 marker file in LevelDB's directory records that it is done, with the name of the manifest, which changes each
-time the database is opened. So the pass runs again if 0.1.0 has opened the state in between.
+time the database is opened. So the pass runs again if a program without it has opened the state in between.
+
+Other old forms cannot be migrated at opening, and are read in place:
+
+    storage format 2, backups of version 1   only a command in the log may raise the format (ADR 0040)
+    tombstones that were written ahead       kvstore.mvcc.deletes and kvstore.mvcc.history
+    a slot named `damaged`                   kvstore.storage.slots
 """
 
 from __future__ import annotations
@@ -223,11 +228,6 @@ def _dead(
 
 REPORT_S: Final = 5.0
 """The interval between progress log lines. Shorter work logs nothing."""
-
-
-def never() -> bool:
-    """A `should_stop` callback that never stops the work."""
-    return False
 
 
 class Progress:

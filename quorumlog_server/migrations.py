@@ -1,8 +1,8 @@
-"""The empty file that lets ETCD_* variables configure the member of a data directory.
+"""What the server knows of old data directories: one without a marker file ignores the ETCD_* variables.
 
-Releases up to 0.4.0 ignored these variables. Where they are set for an etcd on the same machine, they must
-not move an upgraded member to another directory or port. So only a new directory gets the file, before its
-identity, and a restart never adds it.
+Its member has always run without them. Where they are set for an etcd on the same machine, they must not move
+it to another directory or port. So only a new directory gets the empty file, before its identity, and a
+restart never adds it.
 """
 
 from __future__ import annotations
@@ -30,5 +30,5 @@ def has_member(data_dir: str) -> bool:
 
 
 def ignores_variables(data_dir: str) -> bool:
-    """Return whether an earlier release has made a member in this directory."""
+    """Return whether this directory has a member, but no marker."""
     return has_member(data_dir) and not os.path.lexists(os.path.join(data_dir, MARKER_NAME))

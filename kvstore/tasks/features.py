@@ -1,0 +1,160 @@
+"""Switches on what all members support: further kinds of commands, and the newest storage format.
+
+Every member runs this task, and any may take a step. Each step is idempotent, and none is ever undone.
+
+Format 5 does not compress large values, so a state may grow when a snapshot or a restore rewrites it
+(kvstore.storage.footprint). Quotas and disks differ, so each member judges for itself. The one that proposes
+the format asks the others directly: a published verdict would outlive a restart with other limits (ADR 0040).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import Final
+
+from kvstore.commands import CommandKind
+from kvstore.errors import ApiError
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
+from kvstore.pb.command_pb2 import FormatCommand
+from kvstore.replica import propose_own
+from kvstore.server.command_kinds import can_allow, started_members
+from kvstore.server.context import ApiContext
+from kvstore.snapshots import queries
+from kvstore.storage.errors import StateError
+from kvstore.storage.footprint import Estimate
+from kvstore.tasks.space import RECOVERED_SHARE
+from raft import RaftError, Stopping
+
+logger = logging.getLogger(__name__)
+
+KINDS: Final = (
+    CommandKind.PUTS,
+    CommandKind.TXNS,
+    CommandKind.SESSION,
+    CommandKind.WRITES,
+    CommandKind.CHECKED,
+)
+"""The kinds that members use whenever they are allowed. Any other is allowed when it is first needed."""
+
+POLL_S: Final = 1.0
+"""The interval between two attempts."""
+ESTIMATE_INTERVAL_S: Final = 3600.0
+"""An estimate reads the whole state, so it is reused for this long."""
+SHRUNK_SHARE: Final = 0.9
+"""A state that did not fit is estimated sooner once it has shrunk to this fraction of its size."""
+
+
+class Features:
+    """One member's part in switching features on."""
+
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._store = context.store
+        self._replica = context.replica
+        self._timeout_s = context.settings.request_timeout_s
+        self._estimate: Estimate | None = None
+        self._estimated_s = 0.0
+        self._has_warned = False
+
+    async def run(self) -> None:
+        """Return when everything is switched on. Run it after `publish_member`. Raises Stopping."""
+        while True:
+            if await self.advance():
+                return
+            await asyncio.sleep(POLL_S)
+
+    async def advance(self) -> bool:
+        """Switch on what can be switched on now. Return whether nothing is left. Raises Stopping."""
+        try:
+            # A new cluster gets its format first, before clients write. An estimate may take minutes.
+            if self._store.revision <= 1:
+                await self._raise_format()
+            for kind in KINDS:
+                await self._allow(kind)
+            await self._raise_format()
+        except Stopping:
+            raise
+        except (RaftError, ApiError, StateError) as error:
+            logger.debug("cannot switch on all features now: %s", error)
+        return self._store.format == FORMAT_WITH_VALUE_FILES and {*KINDS} <= {*self._replica.command_kinds}
+
+    async def _is_supported(self, kind: CommandKind) -> bool:
+        if not can_allow(self._context, kind):
+            return False
+        await self._replica.read_barrier(timeout_s=self._timeout_s)  # the state may be stale
+        return can_allow(self._context, kind)
+
+    async def _allow(self, kind: CommandKind) -> None:
+        if kind not in self._replica.command_kinds and await self._is_supported(kind):
+            await self._replica.allow_command_kind(kind, timeout_s=self._timeout_s)
+
+    async def _raise_format(self) -> None:
+        store, kind = self._store, CommandKind.FORMAT
+        if store.format == FORMAT_WITH_VALUE_FILES or not await self._is_supported(kind):
+            return
+        estimate = await self._current_estimate()
+        # Without large values, the two formats take the same space on every member.
+        if estimate.file_bytes and not (self._fits_here(estimate) and await self._fits_elsewhere()):
+            return
+        if kind not in self._replica.command_kinds:
+            await self._replica.allow_command_kind(kind, timeout_s=self._timeout_s)
+        if store.format != FORMAT_WITH_VALUE_FILES:
+            await propose_own(self._replica, kind, FormatCommand(), timeout_s=self._timeout_s)
+            logger.info("the cluster has switched to storage format %d", FORMAT_WITH_VALUE_FILES)
+
+    async def _current_estimate(self) -> Estimate:
+        store, last, now_s = self._store, self._estimate, asyncio.get_running_loop().time
+        if (
+            last is not None
+            and now_s() - self._estimated_s < ESTIMATE_INTERVAL_S
+            and not (store.format_obstacle and store.usage().in_use_bytes < SHRUNK_SHARE * last.size_bytes)
+        ):
+            return last
+        self._estimate = estimate = await store.estimate_newest_format()
+        self._estimated_s = now_s()
+        return estimate
+
+    def _fits_here(self, estimate: Estimate) -> bool:
+        """Judge by this member's limits, and record the verdict for its status and for the other members."""
+        context = self._context
+        found = obstacle(estimate, context.settings.quota_backend_bytes, context.room.own_bytes)
+        self._store.format_obstacle = found
+        if found and not self._has_warned:
+            self._has_warned = True
+            logger.warning("the cluster keeps its old storage format for now: %s", found)
+        return not found
+
+    async def _fits_elsewhere(self) -> bool:
+        """Raises QueryFailed while a member is down."""
+        replica, asked = self._replica, [queries.FITS_NEWEST_FORMAT]
+        for member in started_members(self._context):
+            if member != replica.node_id:
+                if await replica.query_member(member, asked, timeout_s=self._timeout_s) != [queries.YES]:
+                    return False
+        return True
+
+
+def obstacle(estimate: Estimate, quota_bytes: int, room_bytes: float) -> str:
+    """Return why a member has no space for the newest format, and what to do; "" if it has. `room_bytes` is
+    the free space on its disk above the reserve."""
+    cures = []
+    # The margin is that by which a member must be below its quota to accept writes again.
+    needed_quota_bytes = math.ceil(estimate.upgraded_bytes / (1 - RECOVERED_SHARE))
+    if 0 < quota_bytes < needed_quota_bytes:
+        cures.append(f"raise --quota-backend-bytes from {quota_bytes} to at least {needed_quota_bytes}")
+    growth_bytes = estimate.upgraded_bytes - estimate.size_bytes
+    if growth_bytes > max(room_bytes, 0):
+        cures.append(f"free {_megabytes(growth_bytes - room_bytes)} on its disk")
+    if not cures:
+        return ""
+    return (
+        f"this member's state of {_megabytes(estimate.size_bytes)} would take about "
+        f"{_megabytes(estimate.upgraded_bytes)} in the new format. What to do: {' and '.join(cures)}, or "
+        "delete keys and compact"
+    )
+
+
+def _megabytes(size_bytes: float) -> str:
+    return f"{math.ceil(size_bytes / 1e5) / 10:,.1f} MB"
