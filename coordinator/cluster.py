@@ -26,7 +26,7 @@ class Member:
     """What this node knows to be wrong with it, such as the error of the last attempt to connect."""
     labels: Mapping[str, str] = field(default_factory=dict)
     coordinator_urls: Sequence[str] = ()
-    """Where it serves the API and the web page. Earlier releases do not publish that."""
+    """Where it serves the API and the web page."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

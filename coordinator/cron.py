@@ -49,7 +49,7 @@ _FIELDS: Final = {
     "day of the week": "0 to 7, or sun to sat",
 }
 _TERM: Final = re.compile(r"(\*|(\d\d?|[a-z]{3})(-(\d\d?|[a-z]{3}))?)(/\d+)?")
-"""What crontab(5) allows between two commas. cronsim also takes `L` and `#`, which older nodes do not."""
+"""What crontab(5) allows between two commas. cronsim also takes `L` and `#`, which are refused."""
 _UNTIL_SUNDAY: Final = re.compile(r"\b(0?[1-7]|mon|tue|wed|thu|fri|sat)-(00?|sun)\b", re.I)
 _EPOCH: Final = datetime(1970, 1, 1)
 
@@ -65,7 +65,7 @@ class Times(Protocol):
 
 
 def normalize(text: str) -> str:
-    """Return an expression as it is stored: in a spelling that nodes of release 0.3.0 understand, too."""
+    """Return an expression as it is stored: without synonyms, and with 7 for a Sunday that ends a range."""
     words = text.split()
     if len(words) == len(_FIELDS):
         words[-1] = _UNTIL_SUNDAY.sub(r"\1-7", words[-1])

@@ -58,6 +58,12 @@ class TooNew(CoordinatorError):
     is_retryable = True
 
 
+class IncompatibleNode(CoordinatorError):
+    """Another coordinator on this store runs a release that is too far from this one."""
+
+    is_retryable = True
+
+
 class PolicyUnmet(CoordinatorError):
     """The request is stored on a majority, but the ack policy requires more members. A retry changes nothing,
     and reports the policy again."""

@@ -111,7 +111,7 @@ class IndexRepair:
         }
         if puts and state:
             puts[state_key] = state.value  # the timer queues learn the owner from it
-        # A transaction of release 0.2.0 has an entry by model that `wanted` may lack.
+        # A transaction without `listed` may have an entry by model that `wanted` lacks.
         deletes = [key for key in found if key not in wanted and not (stored and key.startswith(keys.MODEL))]
         if (stored is None or stored.transaction.status.is_final) and (run := self._index.find(gid)):
             deletes.append(workflows.run_key(run[0], gid))

@@ -43,7 +43,7 @@ _PAGE_SIZE: Final = 100
 
 def accepts_short_pages(request: Request) -> bool:
     """Return whether the caller follows the cursor of a page that is short or empty, so that its search can
-    be bounded. Others take such a page for the last. It is a header, which earlier releases ignore."""
+    be bounded. Others take such a page for the last."""
     return "short-pages" in map(str.strip, request.headers.get("prefer", "").lower().split(","))
 
 

@@ -41,8 +41,8 @@ DTM_FIELDS: Final = _names(
     " committed_digest accepts_digest"
 )
 """The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
-_IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id call_digests")
-"""What DTM's clients, and ours of 0.7.0, also send. These get no warning, and are not suggested."""
+_IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id")
+"""What DTM's clients also send. These get no warning, and are not suggested."""
 _CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
 _CALL: Final = _names("service process function arguments at_once per_minute")
 _START: Final = _CALL | _names(

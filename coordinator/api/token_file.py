@@ -2,8 +2,8 @@
 
     TOKEN ROLE[,ROLE...][,service=SERVICE[,join=SERVICE...][,unowned]] [NAME]
 
-The binding to a service stands among the roles, where a release that does not know it reports an error. That
-release would ignore it in the name, and grant too much.
+The binding to a service stands among the roles, where a misspelling is an error. In the name it would be
+ignored, and the token would grant too much.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The endpoints with which any program starts a workflow, sends it an event or a message, or cancels it.
-
-Also reads the fields that the protocols of workers have in common (`workers.py`, `legacy_workers.py`).
-"""
+"""The endpoints with which any program starts a workflow, sends it an event or a message, or cancels it."""
 
 from __future__ import annotations
 
@@ -15,12 +12,10 @@ from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
-from coordinator.api.views import Json
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Forbidden, IdTaken
 from coordinator.storage import encoding, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
-from coordinator.storage.workflows import Step
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.workflows import Start, Taken, Worker
 from quorumlog._protocol import fingerprints, starts
@@ -37,7 +32,6 @@ from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.payload_digests import FORMAT, read_digest
 from quorumlog._protocol.trace_context import read_trace
 
-PATIENCE_MS_MAX: Final = 3_600_000
 _NO_WORKER: Final = "\n"
 """No worker can have this id, so a start with it claims nothing."""
 
@@ -141,21 +135,3 @@ def _digest(service: str, function: str, arguments_hash: str) -> str:
     if not arguments_hash:
         return ""
     return sha256(encoding.encode([service, function, arguments_hash])).hexdigest()[:DIGEST_CHARACTERS]
-
-
-def describe_step(step: Step) -> Json:
-    """Return an outcome that a workflow stored without a journal."""
-    key, outcome, revision = step
-    return {
-        "branch": key.branch_id,
-        "op": key.op,
-        "kind": outcome.kind,
-        "name": outcome.name,
-        "status": outcome.status.value,
-        "data": outcome.data,
-        "unsure": outcome.is_unsure,
-        "undo": outcome.undo,
-        "began": outcome.began_unix_ms,
-        "ended": outcome.ended_unix_ms,
-        "revision": revision,
-    }

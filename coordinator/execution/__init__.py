@@ -12,5 +12,4 @@ redeliveries        looks up the steps of an earlier attempt with other payloads
 message_attempts    gives a message the payloads of the attempt that commits
 retention           removes finished transactions
 trimming            frees space in a full etcd, where retention cannot run
-model_index         repairs an index after an upgrade from release 0.2.0
 """

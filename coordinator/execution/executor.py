@@ -11,12 +11,12 @@ from contextlib import suppress
 from typing import Final
 
 from coordinator.errors import Unreadable
-from coordinator.execution import model_index
 from coordinator.execution.calls import EpochLost
 from coordinator.execution.membership import HeldEpoch, Membership
 from coordinator.execution.retention import remove_old
 from coordinator.execution.runner import Runner
 from coordinator.execution.timer_queue import TimerQueue
+from coordinator.migrations import model_index
 from coordinator.storage import encoding
 from coordinator.storage.kv import KVUnavailable
 from coordinator.storage.records import Stored

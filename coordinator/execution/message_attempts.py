@@ -11,10 +11,10 @@ ones:
     its own attempt                     gets its steps, and is submitted in the same write
     another listed attempt              waits for the submit of that one
     an attempt that the cluster lost    is submitted, but only looked up (`redeliveries.py`)
-    nothing, as with release 0.8.0      is checked back at once. If the stored attempt has not committed,
+    nothing                             is checked back at once. If the stored attempt has not committed,
                                         it gets the steps of the submit, and is checked back again
 
-Without a submit, the sender gets three check-backs, which a barrier of any release answers with yes or no:
+Without a submit, the sender gets three check-backs, which any barrier answers with yes or no:
 
     has ... committed?          is asked with                       after the wrong answer, the message
     --------------------------  ----------------------------------  -----------------------------------

@@ -25,7 +25,7 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
         message_attempts.address(request)
         return
     if transaction.earlier_digest:
-        request.fingerprint_hash = ""  # so that a barrier of any release compares the digests
+        request.fingerprint_hash = ""  # so that the barrier compares the digests
         if request.op in LOOKED_UP_OPS:
             request.digest, request.more_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
         return

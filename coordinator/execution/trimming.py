@@ -24,6 +24,7 @@ from typing import Final
 
 from coordinator.errors import Unreadable
 from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
+from coordinator.migrations.records import survives_trimming
 from coordinator.storage import encoding, keys, packing, records
 from coordinator.storage.children import Parents
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
@@ -95,9 +96,8 @@ class Trimmer:
         if packing.is_packed(as_stored.value):  # it has moved here from our own store, and has only this key
             return None
         fields = encoding.decode(state.value)
-        # Up to release 0.4.0, only the request names the service, which decides who may read the outcome.
-        keeps_service = fields.get("service", "") == transaction.service
-        return trimmed_range(transaction) if keeps_service and encoding.is_over(fields) else None
+        may_trim = encoding.is_over(fields) and survives_trimming(fields, transaction)
+        return trimmed_range(transaction) if may_trim else None
 
     async def _forget(self) -> int:
         """Delete the expired tombstones. Return their number."""

@@ -10,7 +10,7 @@ Most are short forms of the attributes in `coordinator.transaction`. These diffe
     listed     in a request: its transaction was created with an entry in the model index
 
 Each state has a format version, `v`: the lowest that can express it. A node leaves a transaction alone if its
-version is too high. Release 0.2.0 knows only version 1.
+version is too high. `coordinator.migrations.records` derives the fields that old records lack.
 """
 
 from __future__ import annotations
@@ -25,13 +25,12 @@ from typing import Any, Final
 
 import orjson
 
-from coordinator.models import effects_of
+from coordinator.migrations import records as old_records
 from coordinator.steady_clock import Reading
 from coordinator.storage.kv import Item
 from coordinator.storage.packing import MAGIC
 from coordinator.transaction import (
     DEFAULT_OPTIONS,
-    STOPPED_REASON,
     TWO_PHASE,
     Attempt,
     Branch,
@@ -50,25 +49,21 @@ from quorumlog._protocol.trace_context import TRACEPARENT, read_trace, trace_fie
 
 VERSION: Final = 8
 V_PLAIN: Final = 1
-"""A state that holds all its calls. Release 0.2.0 can read only this version."""
+"""A state that holds all its calls."""
 V_CALL_LOG: Final = 2
 """The state of a long transaction, whose calls are stored as a log (`coordinator.storage.call_log`)."""
 V_NEW_CALLS: Final = 3
-"""An unfinished transaction with calls that release 0.2.0 does not know: XA, `then`, or calls with a
-check-back, a redirect or a conflict. It may have a call log. An executor of that release leaves it to the
-next one."""
+"""An unfinished transaction with XA, `then`, or calls with a check-back, a redirect or a conflict. It may
+have a call log."""
 V_WORKFLOW: Final = 4
-"""A workflow (`coordinator.storage.workflows`), even a finished one: an executor of release 0.2.0 would
-remove its result too early."""
+"""A workflow (`coordinator.storage.workflows`) that has finished, or has no journal."""
 V_JOURNAL: Final = 5
-"""An unfinished workflow with a journal (`coordinator.storage.journals`). A node of release 0.3.0 would
-hand it to a worker without its steps."""
+"""An unfinished workflow with a journal (`coordinator.storage.journals`)."""
 V_CALLS: Final = 6
-"""The same, with entries of `FORMAT_CALLS`. A node of release 0.4.0 would hand it to a worker that cannot
-read them, or cancel it after its point of no return."""
+"""The same, with entries of `FORMAT_CALLS`."""
 V_GRPC: Final = 8
-"""An unfinished transaction with a gRPC method or a binary payload. It may have a call log. A node of release
-0.9.0 would fail to call the method, and would send an empty payload. (7 is the version of packing.)"""
+"""An unfinished transaction with a gRPC method or a binary payload. It may have a call log. (7 is the version
+of packing.)"""
 
 WORKFLOW: Final = "workflow"
 """The name under which the result of a whole workflow is stored, beside those of branches."""
@@ -320,18 +315,12 @@ def outcome(state: bytes) -> TransactionOutcome:
     status = Status(fields["status"])
     is_decided = status.is_final or "decided" in fields
     return TransactionOutcome(
-        status, fields.get("reason", ""), is_decided, _is_stopped(fields), _effects(fields)
+        status, fields.get("reason", ""), is_decided, old_records.is_stopped(fields), _effects(fields)
     )
 
 
 def _effects(state: Mapping[str, Any]) -> Effects | None:
     return Effects(state["effects"]) if "effects" in state else None
-
-
-def _is_stopped(state: Mapping[str, Any]) -> bool:
-    """Return whether an operator has stopped a transaction. In the tombstones of releases up to 0.3.0, only
-    the reason says so."""
-    return bool(state.get("stopped", "calls" not in state and state["reason"] == STOPPED_REASON))
 
 
 def transaction_from(
@@ -375,7 +364,7 @@ def transaction_from(
         has_journal=state["v"] in (V_JOURNAL, V_CALLS),
         has_calls=state["v"] == V_CALLS,
         started_by=request.get("started_by", ""),
-        service=request.get("service") or (_service_in_call(request) if state["model"] == "workflow" else ""),
+        service=request.get("service", ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
         payload_digest=request.get("payload_digest", ""),
         canonical_digest=request.get("canonical_digest", ""),
@@ -383,18 +372,7 @@ def transaction_from(
         fingerprint_hash=request.get("fingerprint_hash", ""),
         effects=_effects(state),
     )
-    if transaction.status is Status.FAILED and not transaction.effects:  # an earlier release has ended it
-        transaction.effects = Effects.NONE if effects_of(transaction) is Effects.NONE else Effects.POSSIBLE
-    return transaction
-
-
-def _service_in_call(request: Mapping[str, Any]) -> str:
-    """Return the service of a workflow that release 0.3.0 has created; "" for one of DTM's clients."""
-    try:
-        call = decode(request["custom_data"].encode())
-        return str(call["service"]) if "arguments" in call else ""
-    except (ValueError, KeyError, TypeError):
-        return ""
+    return old_records.complete(transaction)
 
 
 def _call_from(fields: Mapping[str, Any]) -> Call:
@@ -451,7 +429,7 @@ def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
         finished_unix_ms=fields["finished"],
         finished_steady_ms=fields.get("finished_steady", 0),
         rollback_reason=fields.get("reason", ""),
-        is_stopped=_is_stopped(fields),
+        is_stopped=old_records.is_stopped(fields),
         digest=fields.get("digest", ""),
         service=fields.get("service", ""),
         started_by=fields.get("started_by", ""),

@@ -13,11 +13,10 @@ Entries never change. `Run.length` says how many there are, and `Run.first` at w
 
 from __future__ import annotations
 
-import json
 from hashlib import sha256
 from typing import Any
 
-from coordinator.storage import encoding, keys, workflows
+from coordinator.storage import encoding, keys
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.storage.kv import KV, prefix_end
@@ -61,22 +60,6 @@ def event_key(gid: str, name: str) -> str:
 def event_digest(data: str) -> bytes:
     """Return a hash of a JSON value that does not depend on spaces or on the order of keys."""
     return sha256(canonical(data).encode()).hexdigest()[:DIGEST_CHARACTERS].encode()
-
-
-async def digest_of_sent_event(kv: KV, service: str, gid: str, name: str) -> bytes | None:
-    """Return the digest of an event that was sent, to the journal or to the mailbox; None if none was."""
-    if item := await kv.get(event_key(gid, name)):
-        return item.value
-    item = await kv.get(workflows.event_key(service, gid, name))
-    if item is None:
-        return None
-    if item.value != workflows.RECEIVED:
-        return event_digest(encoding.decode(item.value)["data"])
-    # Release 0.3.0 also marks an event as received when the wait for it has timed out.
-    for _, outcome, *_ in await workflows.steps(kv, gid):
-        if (outcome.kind, outcome.name) == ("event", name) and outcome.data != "[]":
-            return event_digest(json.dumps(json.loads(outcome.data)[0]))
-    return None
 
 
 async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[list[dict[str, Any]], int]:

@@ -65,6 +65,8 @@ STATE_END: Final = "/" + STATE
 STATUS: Final = PREFIX + "status/"
 MODEL: Final = PREFIX + "model/"
 MODELS: Final = PREFIX + "models"
+MODELS_COMPLETE: Final = b"0"
+"""The value of `MODELS` once the index by model is complete. Any other is an epoch in which it was."""
 TAG: Final = PREFIX + "tag/"
 ATTENTION: Final = PREFIX + "attention/"
 LATE: Final = PREFIX + "late/"

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, Final
 
+from coordinator.migrations.records import has_model_entry
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.encoding import (
@@ -36,6 +37,7 @@ from coordinator.storage.encoding import (
 )
 from coordinator.storage.keys import (
     MODELS,
+    MODELS_COMPLETE,
     REGISTRY,
     attempt_key,
     branch_key,
@@ -124,7 +126,7 @@ class Stored:
                 if puts.pop(outdated, None) is None:  # otherwise it was never stored
                     deletes.append(outdated)
         log, head, deleted_ranges = None, None, []
-        # Release 0.2.0 cannot read a call log, so only an executor starts one, and the last write ends it.
+        # Only an executor starts a call log, and the last write ends it.
         is_long = len(transaction.branches) > STEPS_IN_STATE and not transaction.status.is_final
         needs_log = is_long and bool(executor or self.log)
         state = state_fields(transaction, timeline, has_log=needs_log)
@@ -198,10 +200,7 @@ async def read(kv: KV, gid: str) -> Stored | None:
 
 
 def _names_its_keys(state: Mapping[str, Any]) -> bool:
-    """Return whether a transaction consists of its state, its request, and the branches that the state names.
-
-    A node of an earlier release drops these names when it writes the state, as it does to add a branch.
-    """
+    """Return whether a transaction has only its state, its request, and the branches that the state names."""
     if "passes_results" in state.get("options", ()):
         return False
     if state["model"] in TWO_PHASE:
@@ -279,7 +278,7 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
     results = {gid_of(item.key): item.value.decode() for item in parts if item.key.startswith(result_prefix)}
     transaction = transaction_from(gid, state, request, branches, results)
     known = indexes(transaction)
-    if "listed" not in request:  # release 0.2.0 created it: the next write adds the missing entry
+    if not has_model_entry(request):  # the next write adds it
         del known[model_entry(transaction)]
     return Stored(
         transaction,
@@ -293,8 +292,6 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
 
 
 async def lists_models(kv: KV) -> bool:
-    """Return whether the index of models has all transactions (`coordinator.execution.model_index`)."""
-    listed, executor = await kv.get(MODELS), await kv.get(REGISTRY)
-    if listed is None or executor is None:
-        return False
-    return bool(decode(listed.value) == decode(executor.value)["epoch"])
+    """Return whether the index by model has all transactions (`coordinator.migrations.model_index`)."""
+    marker = await kv.get(MODELS)
+    return marker is not None and marker.value == MODELS_COMPLETE

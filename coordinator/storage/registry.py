@@ -81,5 +81,5 @@ def _grpc_endpoints(instance: bytes) -> Iterator[str]:
         return
     for found in filter(None, endpoints):
         if is_address(found["address"]):
-            is_tls = found["tls"] or "isSecure=true" in (found["query"] or "")  # as older releases write it
+            is_tls = found["tls"] or "isSecure=true" in (found["query"] or "")  # as older Kratos writes it
             yield f"grpcs://{found['address']}" if is_tls else found["address"]

@@ -282,8 +282,8 @@ _KINDS: Final = (
     ),
     Kind(
         r"executor/[1-9]\d{0,18}",
-        _object({"participants": _list(_PARTICIPANT)}, format=int, records=int),
-        b'{"participants":[]}',
+        _object({"participants": _list(_PARTICIPANT)}, release=int, format=int, records=int),
+        b'{"participants":[],"format":6}',  # without a format, its sender would count as outdated
     ),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),

@@ -3,16 +3,13 @@
     quorumlog/tx/service/NAME/run/GID            the state of an unfinished workflow
     quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have a slot
     quorumlog/tx/service/NAME/process/ID         the lease of a worker, which its heartbeats renew
-    quorumlog/tx/lock/NAME/KEY/GID               a workflow holds or awaits a lock. Release 0.3.0 would take
-                                                 such a key below `service/` for a lease
+    quorumlog/tx/lock/NAME/KEY/GID               a workflow holds or awaits a lock
     quorumlog/tx/schedule/NAME                   when a workflow begins by itself
 
-A workflow gets a journal when a worker that can read one first has it. Until then, and with DTM's clients, it
-uses these keys:
+The workflows of DTM's clients have no journal, but these keys:
 
     quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, and its result
     quorumlog/tx/g/GID/outcomes                  their number and size, for the limit
-    quorumlog/tx/service/NAME/event/GID/EVENT    its mailbox: an event that was sent to it
 """
 
 from __future__ import annotations
@@ -70,11 +67,8 @@ def process_key(service: str, process: str) -> str:
 
 
 def event_key(service: str, gid: str, event: str) -> str:
+    """Return the key of an event in a mailbox (`coordinator.migrations.journals`)."""
     return f"{SERVICES}{keys.escape(service)}/event/{keys.escape(gid)}/{keys.escape(event)}"
-
-
-RECEIVED: Final = b"{}"
-"""The value of an event that its workflow has received. So it is not received twice if it is sent twice."""
 
 
 def outcome_key(gid: str, key: CallKey) -> str:
@@ -172,7 +166,7 @@ class Queue:
     begun: tuple[int, ...] = ()
     """When those of the last minute began, by the coordinator's clock."""
     written: tuple[int, ...] = ()
-    """When `begun` was updated, by that clock and by the steady one. Release 0.3.0 drops this."""
+    """When `begun` was updated, by that clock and by the steady one. It may be missing."""
 
     def encode(self) -> bytes:
         return encoding.encode(self)
@@ -189,11 +183,10 @@ def queue_key(service: str, function: str) -> str:
 
 _RUN_FIELDS: Final = frozenset(Run._fields)
 _RUN_TUPLES: Final = frozenset(name for name, default in Run._field_defaults.items() if default == ())
-_WITHOUT_JOURNAL: Final = Run._fields[: Run._fields.index("has_journal")]
 
 
 def encode_run(run: Run) -> bytes:
-    fields = compress(zip(Run._fields if run.has_journal else _WITHOUT_JOURNAL, run, strict=False), run)
+    fields = compress(zip(Run._fields, run, strict=True), run)
     return encoding.encode({"process": run.process, "starts": run.starts} | dict(fields))
 
 
@@ -280,16 +273,6 @@ async def steps(kv: KV, gid: str) -> list[Step]:
     prefix = keys.group(gid) + "outcome/"
     found = map(_step, await kv.range(prefix, prefix_end(prefix)))
     return sorted(found, key=lambda step: step.revision)
-
-
-async def mailbox(kv: KV, service: str, gid: str) -> list[tuple[str, str]]:
-    """Return the names and data of the events in a workflow's mailbox that it has not received, in order."""
-    prefix = event_key(service, gid, "")
-    return [
-        (keys.unescape(item.key.removeprefix(prefix)), encoding.decode(item.value)["data"])
-        for item in sorted(await kv.range(prefix, prefix_end(prefix)), key=lambda item: item.revision)
-        if item.value != RECEIVED
-    ]
 
 
 async def result(kv: KV, stored: Stored) -> str:

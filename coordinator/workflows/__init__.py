@@ -14,7 +14,6 @@
     story        turns a workflow's records into steps for people; timeline, into calls and attempts
     inspection   reads those records, and says whether their values are hidden
     responses    what workers are answered
-    legacy       workflows without a journal, and the workers of release 0.3.0
     dtm          workflows that are run by DTM's clients
 
 The state machine itself is in `quorumlog._protocol`. design/workflows.md has the design.

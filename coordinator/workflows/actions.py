@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
-from coordinator.errors import Conflict, NotFound, TooNew
+from coordinator.errors import Conflict, NotFound
 from coordinator.operators import Operator
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
@@ -49,12 +49,9 @@ class Actions:
         return await self._describe_delivery("event", name, is_new=is_new)
 
     async def send_message(self, name: str, data: str, message_id: str) -> list[str]:
-        try:
-            is_new = await self._flows.send_message(
-                self._service, self._gid, name, data, message_id, self._operator
-            )
-        except TooNew as error:  # a service retries until the upgrade is over; an operator needs a refusal
-            raise Conflict(str(error)) from None
+        is_new = await self._flows.send_message(
+            self._service, self._gid, name, data, message_id, self._operator
+        )
         return await self._describe_delivery("message", name, is_new=is_new)
 
     async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
@@ -167,8 +164,6 @@ class Actions:
     async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
         async def explained(workflow: Workflow) -> Decision:
             try:
-                if not workflow.run.has_journal:
-                    raise Conflict("no worker of this release has run it yet")
                 return await decide(workflow)
             except NotRunning:
                 raise

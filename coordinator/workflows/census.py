@@ -33,7 +33,7 @@ class FunctionLoad(NamedTuple):
 
     service: str
     function: str
-    """"Empty for the workflows that release 0.3.0 has written last."""
+    """It may be empty for workflows without a journal."""
     workers: int
     """How many live workers can run it."""
     workflows: Mapping[RunState, int]

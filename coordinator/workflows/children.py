@@ -28,7 +28,7 @@ async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
         if child.service != parent.service and await parent_of(kv, gid) != parent.gid:
             continue  # its result is not for this service to see
         has_succeeded = child.status is Status.SUCCEED
-        text = await workflows.result(kv, stored) if has_succeeded else child.rollback_reason
+        text = await workflows.result(kv, stored) if has_succeeded else child.outcome().reported_reason
         size += len(text) + 200
         if child.model != "workflow" or (has_succeeded and not text) or (ends and size > ENDS_BYTES_MAX):
             continue

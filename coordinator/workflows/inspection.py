@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from coordinator.errors import Unreadable
+from coordinator.migrations.journals import mailbox
 from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
 from coordinator.storage.kv import KV
 from coordinator.store_errors import TRANSLATING_ERRORS
@@ -51,7 +52,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
     is_first_run = not latest_arguments  # `continue_as_new` drops the journal, but not what was before it
     found = Records(
         await workflows.steps(kv, gid) if is_first_run else (),
-        await workflows.mailbox(kv, call.service, gid) if call and is_first_run else (),
+        await mailbox(kv, call.service, gid) if call and is_first_run else (),
         without_void(await journals.read_all(kv, gid)),
         await failures.read(kv, gid),
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from quorumlog._protocol.entries import FORMAT_STEPS
 from quorumlog._protocol.machine import Functions, Lease
 
 OUTAGE_S: Final = 1.25
@@ -21,10 +20,10 @@ class Heartbeat(NamedTuple):
     """How long the worker may be silent; 0 if it has shut down."""
     seen_s: float
     functions: Functions | None = None
-    """None if it announces none, like a worker of release 0.3.0. Then it may get any workflow."""
+    """None if it announces none. Then it may get any workflow."""
     host: str = ""
-    format: int = FORMAT_STEPS
-    """The newest format of journals that it reads."""
+    is_outdated: bool = False
+    """Whether this node would have refused it. A node of the previous release has given it the lease."""
 
     def is_overdue(self, now_s: float) -> bool:
         """Return whether the lease has expired in real time. The clock of leases stops in an idle cluster."""

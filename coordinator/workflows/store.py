@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from coordinator.errors import CoordinatorError, TooMany
+from coordinator.errors import CoordinatorError
+from coordinator.migrations.journals import conversion
 from coordinator.models.workflow import NEVER
 from coordinator.operators import Operator
 from coordinator.storage import encoding, workflows
@@ -16,8 +17,6 @@ from coordinator.storage.records import Stored
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.tools import Tools
 from coordinator.transaction import Status, Transaction
-from coordinator.workflows.index import Index
-from coordinator.workflows.legacy.workflow import LegacyWorkflow
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.slots import Slots
 from coordinator.workflows.workflow import NotRunning, Workflow
@@ -38,7 +37,7 @@ class Applied(NamedTuple):
 
 def update_transaction(transaction: Transaction, decision: Decision) -> None:
     """Apply the part of a decision that operators and callers see."""
-    transaction.has_journal, transaction.has_calls = decision.run.has_journal, bool(decision.run.format)
+    transaction.has_calls = bool(decision.run.format)
     if decision.attention is not None:
         transaction.last_error = decision.attention
     if decision.status is not None:
@@ -58,17 +57,15 @@ class WorkflowStore:
     def __init__(
         self,
         tools: Tools,
-        index: Index,
         write: Callable[[Write], Awaitable[int | None]],
-        why_full: Callable[[], str],
+        refusal: Callable[[], CoordinatorError | None],
         quotas: Quotas,
         slots: Slots,
     ) -> None:
-        """`write` carries out a write. `why_full` says why there may be no new transactions."""
+        """`write` carries out a write. `refusal` says why there may be no new transactions."""
         self._tools = tools
-        self._index = index
         self._write = write
-        self._why_full = why_full
+        self._refusal = refusal
         self._quotas = quotas
         self._slots = slots
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -80,11 +77,12 @@ class WorkflowStore:
 
         Returns None if the id is or was in use, or if a condition of `also` does not hold.
         """
-        if full := self._why_full():
-            raise TooMany(full)
+        if refusal := self._refusal():
+            raise refusal
         self._quotas.check_workflow(service, run.queue)
         tools = self._tools
-        transaction.status, transaction.has_journal = Status.SUBMITTED, run.has_journal
+        transaction.status, transaction.has_journal = Status.SUBMITTED, True
+        run = run._replace(has_journal=True)
         transaction.began, transaction.due = tools.clock.now(), NEVER
         transaction.created_unix_ms = transaction.updated_unix_ms = tools.unix_ms()
         owner = Write(puts={workflows.run_key(service, transaction.gid): workflows.encode_run(run)})
@@ -98,14 +96,16 @@ class WorkflowStore:
             await self._tools.kv.catch_up()
 
     async def read(self, service: str, gid: str) -> Workflow:
-        """Read a workflow from this node's copy of the store, which may be behind. Raises NotRunning."""
-        item = await self._tools.kv.get(workflows.run_key(service, gid))
-        if item is None:
-            raise NotRunning(f"transaction {gid} is not an unfinished workflow of {service}")
-        run = workflows.run(item.value)
-        if run.has_journal:
-            return Workflow(self._tools.kv, service, gid, item, run)
-        return await LegacyWorkflow(self._tools, self._index, service, gid, item, run).load()
+        """Read a workflow from this node's copy of the store, which may be behind. One without a journal
+        gets one first. Raises NotRunning."""
+        kv = self._tools.kv
+        while item := await kv.get(workflows.run_key(service, gid)):
+            workflow = Workflow(kv, service, gid, item, workflows.run(item.value))
+            if workflow.run.has_journal:
+                return workflow
+            if await self._write(conversion(await workflow.stored(), item, self._tools.unix_ms())) is None:
+                await self.catch_up()
+        raise NotRunning(f"transaction {gid} is not an unfinished workflow of {service}")
 
     async def apply(
         self,
@@ -163,10 +163,9 @@ class WorkflowStore:
         self, workflow: Workflow, decision: Decision, operator: Operator | None
     ) -> tuple[Write, Transaction | None]:
         """Return the whole write of a decision, and the transaction if that changes."""
-        before, run = workflow.run, decision.run
-        is_converted = (run.has_journal, run.format) != (before.has_journal, before.format)
+        has_new_format = decision.run.format != workflow.run.format
         operator = operator if workflow.action else None
-        if decision.status is None and decision.attention is None and not (is_converted or operator):
+        if decision.status is None and decision.attention is None and not (has_new_format or operator):
             return workflow.write_for(decision), None
         stored = await workflow.stored()
         transaction = stored.transaction

@@ -212,7 +212,7 @@ class _Reader:
                 self._rewound_at = entry.at
 
     def read_outcome(self, stored: workflows.Step, now: int) -> None:
-        """Read what release 0.3.0 or a client of DTM has stored. A sleep is stored when it begins."""
+        """Read a step that was stored without a journal, as by DTM. A sleep is stored when it begins."""
         outcome, is_done = stored.outcome, stored.outcome.status is CallStatus.SUCCEED
         key = CallKey(stored.key.branch_id or "00", stored.key.op)  # DTM's client in Go has no first id
         deadline = int(outcome.data) if re.fullmatch(r"[0-9]{1,14}", outcome.data) else 0

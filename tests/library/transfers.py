@@ -34,7 +34,6 @@ from quorumlog import (
     barrier,
     create_table,
 )
-from quorumlog._protocol.effects import USER_AGENT
 from quorumlog.http import Reply
 from quorumlog.io import BlockingIo
 from tests.library.workflows.world import Process, World, running
@@ -154,7 +153,7 @@ class Transfers(AsyncExitStack):
         await self._event()
         if self.world.node.is_dead:
             raise asyncio.CancelledError
-        request = Request("POST", path, body=json.dumps(body).encode(), headers={"user-agent": USER_AGENT})
+        request = Request("POST", path, body=json.dumps(body).encode())
         try:
             response = await self.world._handlers[path](request)
         except CoordinatorError as error:

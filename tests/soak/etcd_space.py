@@ -93,9 +93,7 @@ async def restart(cluster: CoordinatorsOnEtcd, **flags: str) -> int:
 async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     count, load = arguments.transactions, run_sagas if arguments.model == "saga" else run_workflows
     etcd = LocalCluster(directory / "etcd", kind="etcd", size=1, extra_args=["--unsafe-no-fsync"])
-    with CoordinatorsOnEtcd(
-        directory / "coordinator", etcd, size=1, extra_args=["--upgrade-storage"]
-    ) as cluster:
+    with CoordinatorsOnEtcd(directory / "coordinator", etcd, size=1) as cluster:
         etcd.start()
         empty_mb = await restart(cluster)
         async with Client(etcd.endpoints, timeout_s=HANG_S) as client:

@@ -7,7 +7,6 @@ from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.testing.replicated import ReplicatedCluster, ReplicatedNode
-from quorumlog._protocol.effects import USER_AGENT
 from quorumlog.http import Reply
 from tests.workflow_simulator.loop import Process, now
 
@@ -48,7 +47,6 @@ class Node(ReplicatedNode):
             *path.split("?"),
             body=body.encode(),
             caller="operator",
-            headers={"user-agent": USER_AGENT},
         )
         try:
             response = await self._routes.find(request).handler(request)

@@ -131,7 +131,7 @@ class RolledBack(TransactionError):
 
     @staticmethod
     def _may_be_committed(refusal: Refusal) -> bool:
-        """Return the answer for a coordinator of release 0.11.0 or earlier, which gives only the reason."""
+        """Return the answer where only the reason is known, as from DTM or from an old journal."""
         return refusal.work_may_stand
 
 
@@ -169,7 +169,7 @@ class OutcomeUnknown(TransactionError):
 class OnlyPrepared(OutcomeUnknown, Unavailable):
     """Internal: the ack policy is unmet, so no work was begun. The transaction is stored, and may time out.
 
-    It is also Unavailable, since programs for release 0.9.0 and earlier catch that to retry.
+    It is also Unavailable, so that a program which catches that retries it.
     """
 
 

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, Final
 
 from ._protocol.backoff import backoff_s
-from ._protocol.effects import USER_AGENT
 from ._protocol.headers import merged
 from ._protocol.redeliveries import UNDECIDED_ATTEMPT, query_and_headers
 from ._protocol.signing import Keys, signature_headers
@@ -109,7 +108,7 @@ def _may_have_had_effect(reply: Reply, path: str) -> bool:
 
 
 def _is_ready(tls: ClientTls | None, headers: Mapping[str, str], node: Node) -> bool:
-    """Perform a health check, blocking. A node whose release lacks the route passes if it answers at all."""
+    """Perform a health check, blocking. A server without the route, such as DTM, passes if it answers."""
     http, url = HttpClient(BlockingIo(), tls), f"{node.url}/v1/ready"
     reply = run(http.request("GET", url, timeout_s=CHECK_TIMEOUT_S, headers=headers, address=node.address))
     run(http.close())
@@ -151,7 +150,7 @@ class Nodes:
     ) -> None:
         """`timeout_s` limits each request to the coordinator, including its retries."""
         self._io = io
-        self._headers = _JSON | {"User-Agent": USER_AGENT}
+        self._headers = _JSON | {"User-Agent": "quorumlog-client"}  # the previous release reads this
         self._headers |= {"Authorization": f"Bearer {token}"} if token else {}
         self._router = Router(urls, partial(_is_ready, tls, self._headers))
         self._timeout_s = timeout_s

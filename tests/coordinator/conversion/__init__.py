@@ -1,9 +1,13 @@
-"""Workflows that a worker of release 7a785aa has left at any point, and that a current worker resumes.
+"""Workflows that were left at any point without a journal, and that a worker resumes.
 
-    programs.py       workflows of many shapes, which run with either library
+    programs.py       workflows of many shapes
     stage.py          a coordinator in memory, and the service that the workflows call
-    record.py         runs the programs with the library of 7a785aa, and writes `recorded.jsonl`
-    recorded.jsonl    each write and each call of that library, with its virtual time
+    recorded.jsonl    what workers of release 0.3.0 did with each program
 
-After changing a program, run `python -m tests.coordinator.conversion.record` in a clone with its history.
+The recording cannot be repeated, so the programs must keep their steps. It has a line for each, with these
+entries. A write maps keys below the coordinator's prefix to their values, or to null for a delete.
+
+    [virtual time, "call", gid, name, step id, op, whether it is refused]
+    [virtual time, "act", [send or cancel, event], writes]
+    [virtual time, the worker's request, some of its fields, writes]
 """

@@ -6,6 +6,8 @@ import asyncio
 from contextlib import aclosing, suppress
 from functools import partial
 
+from quorumlog import Refused, Workflows
+
 SCRIPTS = {
     "line": [],
     "sleeps": [],
@@ -82,11 +84,10 @@ async def double(number):
 
 
 class Programs:
-    """Defines the workflows for a worker of `library`. `halted` has a bug unless `is_fixed`."""
+    """Defines the workflows for a worker. In the recording, `halted` had a bug at first."""
 
-    def __init__(self, library, *, is_fixed=True):
-        self.flows = library.Workflows("shop", "http://coordinator.example")
-        self._refused, self._is_fixed = library.Refused, is_fixed
+    def __init__(self):
+        self.flows = Workflows("shop", "http://coordinator.example")
         self.workflows = {name: self.flows.workflow(getattr(self, name)) for name in SCRIPTS}
         self._child = self.flows.workflow(self.child)
         self._limited = self.flows.workflow(at_once=1)(self.limited)
@@ -104,7 +105,7 @@ class Programs:
 
     async def rollback_after_sleep(self, run):
         await chain(run, "a", 10, "b", 10)
-        raise self._refused("too late")
+        raise Refused("too late")
 
     async def cancelled(self, run):
         await chain(run, "a", "b", 10, "never")
@@ -115,8 +116,6 @@ class Programs:
     async def halted(self, run):
         async def buggy(run):
             await do(run, "a")
-            if not self._is_fixed:
-                raise ValueError("a bug")
             return await do(run, "b")
 
         return await run.gather(buggy, branch("c:3", "d"))
@@ -129,17 +128,17 @@ class Programs:
         await run.gather(branch("b", "c!"), branch("d:9", "never"), branch(10, "never2"))
 
     async def caught_refusal(self, run):
-        with suppress(self._refused):
+        with suppress(Refused):
             await run.gather(branch("a", "b!"), branch("c:9", "never"))
         return await chain(run, "d", "e")
 
     async def caught_refusal_beside_sleep(self, run):
-        with suppress(self._refused):
+        with suppress(Refused):
             await run.gather(branch(10, "never"), branch("a!"), lambda r: r.event("go", timeout_s=20))
         return await chain(run, "b", 20, "c")
 
     async def caught_refusal_beside_steps(self, run):
-        with suppress(self._refused):
+        with suppress(Refused):
             await run.gather(branch("a", "b", "c:40", "never"), branch("d:9!"), branch("e:20!"))
         return await chain(run, "f", "g")
 
@@ -182,7 +181,7 @@ class Programs:
 
     async def nested(self, run):
         async def catching(run):
-            with suppress(self._refused):
+            with suppress(Refused):
                 await run.gather(branch("a!"), branch("b:5", "never"))
             return await do(run, "c")
 

@@ -52,7 +52,7 @@ async def staged():
 
 
 class Surroundings:
-    """The `World` of a worker of either release. Once the worker is dead, its calls never arrive."""
+    """The `World` of a worker. Once the worker is dead, its calls never arrive."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage

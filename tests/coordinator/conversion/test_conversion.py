@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
-import quorumlog
+from coordinator.storage import keys
+from coordinator.storage.kv import Write
 from coordinator.workflows import Worker
 from tests.coordinator.conversion.programs import SCRIPTS, Programs
-from tests.coordinator.conversion.record import RECORDED
 from tests.coordinator.conversion.stage import GID, Stage, Surroundings, now_ms, staged
 from tests.support.virtual_loop import run_virtually
 
-LOGS = dict(map(json.loads, RECORDED.read_text().splitlines()))
+LOGS = dict(map(json.loads, Path(__file__).with_name("recorded.jsonl").read_text().splitlines()))
 SLACK_MS = 4_500
 """Restarts repeat the steps that were running. A timer that began anew would take longer than this."""
 
@@ -42,8 +43,8 @@ async def sleep_until(at_ms: float) -> None:
 
 
 async def play(stage: Stage, log: list[list], until_ms: int) -> None:
-    """Repeat what the old workers did. Then they are gone."""
-    claims, heartbeats = {}, stage.coordinator.workflows.heartbeats
+    """Store what the old workers stored. Then they are gone."""
+    heartbeats = stage.coordinator.workflows.heartbeats
     for process in ("old1", "old2"):
         await heartbeats.renew("shop", process, 3_600_000)
     for entry in log:
@@ -51,13 +52,11 @@ async def play(stage: Stage, log: list[list], until_ms: int) -> None:
         await sleep_until(at_ms - 2)
         if route == "call":
             stage.log.append(entry)
-        elif route == "act":
-            await stage.act(*rest)
-        else:
-            gid = rest[0].get("gid")
-            reply = await stage.request(route, {"service": "shop", "claim": claims.get(gid), **rest[0]})
-            assert reply.status == 200, reply
-            claims[gid] = json.loads(reply.text).get("claim", claims.get(gid))
+            continue
+        for changes in rest[1]:
+            puts = {keys.PREFIX + key: value.encode() for key, value in changes.items() if value is not None}
+            deletes = [keys.PREFIX + key for key, value in changes.items() if value is None]
+            await stage.coordinator.kv.write(Write(puts=puts, deletes=deletes))
     await sleep_until(until_ms)
     for process in ("old1", "old2"):
         await heartbeats.release("shop", process)
@@ -67,7 +66,7 @@ async def act(stage: Stage, log: list[list]) -> None:
     for at_ms, route, *rest in log:
         if route == "act":
             await sleep_until(at_ms)
-            await stage.act(*rest)
+            await stage.act(*rest[0])
 
 
 async def resume(
@@ -80,7 +79,7 @@ async def resume(
         others, resumed, workers = asyncio.create_task(act(stage, log[cut:])), len(stage.log), []
 
         async def start_worker():
-            world, flows = Surroundings(stage), Programs(quorumlog).flows
+            world, flows = Surroundings(stage), Programs().flows
             await flows.open(link := Link(stage, world), world)
             workers.append(flows)
             return world, link

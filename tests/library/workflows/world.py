@@ -28,7 +28,6 @@ from coordinator.errors import CoordinatorError
 from coordinator.storage import encoding, keys, workflows
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog import OutcomeUnknown, RolledBack, Unavailable, Workflows
-from quorumlog._protocol.effects import USER_AGENT
 from quorumlog.acks import read_ack
 from quorumlog.http import Reply
 from quorumlog.nodes import ack_field_of
@@ -121,7 +120,7 @@ class World:
         path = f"/v1/workflows/{route}"
         if len(body.encode()) > BODY_BYTES_MAX:
             return Reply(413, '{"error": "the request is too large"}')
-        request = Request("POST", path, body=body.encode(), headers={"user-agent": USER_AGENT})
+        request = Request("POST", path, body=body.encode())
         try:
             response = await self._handlers[path](request)
         except CoordinatorError as error:

@@ -14,6 +14,7 @@ from collections import Counter
 
 from coordinator.participants import Answer
 from coordinator.storage import records
+from coordinator.storage.format_record import Format
 from coordinator.testing import cluster
 from coordinator.transaction import Branch, Options, Result, Status, Transaction
 from tests.support.virtual_loop import virtually as virtually
@@ -60,6 +61,24 @@ class Node(cluster.Node):
         )
         self.world = world
         self.died = asyncio.Event()
+        self._delay_packing()
+
+    def _delay_packing(self) -> None:
+        """Keep the coordinator from packing while the world says so, to get the records of an old store."""
+        coordinator, world = self.coordinator, self.world
+        format_of, start_packing = coordinator._format, coordinator._start_packing
+
+        def unpacked_format(restored_unix_s: int = 0) -> bytes:
+            record = Format.decode(format_of(restored_unix_s))
+            return record._replace(
+                is_packed=record.is_packed and (world.may_pack or coordinator.kv.packs)
+            ).encode()
+
+        async def pack_if_allowed() -> None:
+            if world.may_pack:
+                await start_packing()
+
+        coordinator._format, coordinator._start_packing = unpacked_format, pack_if_allowed
 
     def kill(self) -> None:
         super().kill()
@@ -104,6 +123,8 @@ class World(cluster.Cluster):
         super().__init__(cluster)
         self.participants = Participants()
         self.has_space = True
+        self.may_pack = True
+        """False keeps finished transactions unpacked."""
         self.events: list[str] = []
         """The events of the node that takes the requests."""
         self.kill_at: int | str | None = None

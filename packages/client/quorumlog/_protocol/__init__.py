@@ -12,6 +12,7 @@ dictionary:
     commands     reads and checks the requests of workers and clients
     responses    builds the answers to their commands
     limits       the limits of those requests
+    release      the number by which the coordinator knows whether it can serve a worker
     errors       why a request is refused
     fields       reads the fields of untrusted JSON, which strict_json parses
 

@@ -14,8 +14,7 @@ refusal that a framework has wrapped from a customer's data. So the first of the
     those fields deeper inside that is not a success
     any other                                              success
 
-Only the literal spelling counts, as in DTM. So `escape` makes any JSON a success, also for DTM's coordinator
-and for earlier releases.
+Only the literal spelling counts, as in DTM. So `escape` makes any JSON a success, also for DTM's coordinator.
 """
 
 from __future__ import annotations

@@ -12,11 +12,8 @@ from enum import StrEnum
 from typing import Final
 
 from .entries import ORIGINS_OF_CALLS, Entry, kinds
+from .refusals import WORK_MAY_STAND, Refusal
 from .state import ROLLBACK, Run
-
-USER_AGENT: Final = "quorumlog-client"
-"""What the library calls itself. Up to release 0.11.0 it sent no such header, and did not read the field
-`may_be_committed`."""
 
 _WRITES: Final = ("transaction", "post")
 """The types of steps that exist to change something. They pass a barrier."""
@@ -37,16 +34,23 @@ class Effects(StrEnum):
     the rollback does not reach an earlier run, or what a restore has lost."""
 
 
-def effects_of_workflow(
-    run: Run, journal: Sequence[Entry], reported: bool | None, *, is_restored: bool
-) -> Effects:
+def with_warning(reason: str, effects: Effects | None, *, is_stopped: bool) -> str:
+    """Return the reason for a rollback, with a warning if work may stand that the caller could take for
+    undone. A reason that says so already stays as it is, so the warning is not repeated when it is passed on.
+    """
+    if effects is not Effects.UNEXPECTED or is_stopped or Refusal.parse(reason).work_may_stand:
+        return reason
+    return "; ".join(filter(None, (reason, WORK_MAY_STAND)))
+
+
+def effects_of_workflow(run: Run, journal: Sequence[Entry], *, reported: bool, is_restored: bool) -> Effects:
     """Return what the rollback of a workflow has left.
 
     Args:
         run: Its last state.
         journal: All its entries.
         reported: Its worker's answer for what the journal lacks: how its children have ended, and steps that
-            are recorded only at their end. None if the worker is of release 0.11.0 or earlier.
+            are recorded only at their end.
         is_restored: Whether it may repeat a workflow that a restore has lost.
     """
     standing = [*_standing(journal)]
@@ -54,8 +58,6 @@ def effects_of_workflow(
         return Effects.UNEXPECTED
     if is_restored and not _rules_out_lost_work(journal):
         return Effects.UNEXPECTED
-    if reported is None:
-        reported = any(entry.kind in ("cancel", "child", "request") for entry in journal)
     has_gaps = any(
         entry.kind == "rewound" or (entry.kind == "converted" and entry.start) for entry in journal
     )

@@ -21,7 +21,7 @@ FIELD: Final = "fingerprint_hash"
 HASH_CHARACTERS: Final = 24
 """It must fit into the barrier's column `trans_type`, beside the kind and the digest."""
 ENDPOINTS: Final = {"prepare": "prepareWithFingerprint", "submit": "submitWithFingerprint"}
-"""Aliases for requests with a fingerprint. A release that would ignore the field does not have them."""
+"""Aliases for requests with a fingerprint. A server that would ignore the field, such as DTM, lacks them."""
 
 _HASH: Final = re.compile(f"[0-9a-f]{{{HASH_CHARACTERS}}}")
 

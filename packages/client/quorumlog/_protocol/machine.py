@@ -146,7 +146,7 @@ class Append(NamedTuple):
     """Replaces `Run.awaited`."""
     is_checked: bool = False
     """After a restore: the barriers agree with the journal."""
-    may_be_committed: bool | None = None
+    may_be_committed: bool = True
     """With the status `failed`: whether work may stand that the journal does not show (`effects.py`)."""
 
 
@@ -180,7 +180,7 @@ def with_limits(run: Run, functions: Functions | None) -> Run:
 
 def expiries(run: Run, owner: Lease) -> int:
     """Return how many workers the workflow has lost since it last made progress."""
-    return run.expiries + (owner is Lease.EXPIRED and run.has_journal)
+    return run.expiries + (owner is Lease.EXPIRED)
 
 
 def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect: bool) -> Decision:
@@ -205,19 +205,6 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
     )
     entry = Entry("claim", worker=worker, start=run.starts)
     return _notify(run, [entry])._replace(attention=cleared)
-
-
-def convert(decision: Decision, starts: int, reason: str, unix_ms: int) -> Decision:
-    """Begin a journal for a workflow that has none, with the entries of a decision.
-
-    What the workflow has stored so far stays where it is, and the entry `converted` stands for it. `starts`
-    is how many workers have had it, and `reason` is that of its rollback, if one has begun.
-    """
-    run = decision.run._replace(has_journal=True, length=0)
-    entries = [Entry("converted", at=unix_ms, start=starts)]
-    if run.is_aborting:
-        entries.append(Entry("cancel", data=reason))
-    return _notify(run, [*entries, *decision.entries])._replace(attention=decision.attention)
 
 
 def flag(run: Run, why: str, attention: str) -> Decision:
@@ -292,7 +279,9 @@ def end_rollback(
 ) -> Decision:
     """Complete the decision that a workflow has failed. `journal` is without the entries of the decision."""
     entries = [*journal, *failed.entries]
-    left = effects_of_workflow(failed.run, entries, request.may_be_committed, is_restored=is_restored)
+    left = effects_of_workflow(
+        failed.run, entries, reported=request.may_be_committed, is_restored=is_restored
+    )
     return failed._replace(effects=left)
 
 

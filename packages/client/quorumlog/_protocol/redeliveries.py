@@ -20,7 +20,7 @@ LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
 
 CAN_LOOK_UP_PARAMETER: Final = "quorumlog_can_look_up"
 CAN_LOOK_UP_FIELD: Final = "can_look_up"
-"""1 if the caller understands that refusal. Release 0.8.0 does not, and gets the recorded result."""
+"""1 if the caller understands that refusal. Any other caller gets the recorded result."""
 RESTORED_PARAMETER: Final = "quorumlog_restored"
 RESTORED_FIELD: Final = "restored_unix_s"
 """When the cluster was resumed after a restore."""

@@ -34,7 +34,7 @@ FOR_BARRIERS: Final = {
 }
 """The fields of a workflow that its claims repeat, and the query parameters that pass them on."""
 WITH_FINGERPRINT: Final = "start_with_fingerprint"
-"""An alias of the command and the route `start`. A release that would ignore a fingerprint lacks it."""
+"""An alias of the command and the route `start`, for a start with a fingerprint. Outboxes store it."""
 
 
 def hash_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:

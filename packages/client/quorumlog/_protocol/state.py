@@ -36,7 +36,7 @@ class Run(NamedTuple):
     process: str
     """The worker that owns it; "" if none does."""
     starts: int = 1
-    """How many workers have owned it, this one included. With a journal, this is the owner's claim."""
+    """How many workers have owned it, this one included. This is the owner's claim."""
     tried: tuple[str, ...] = ()
     """Workers that cannot resume it, because of nondeterminism or a bug in their code."""
     is_stopped: bool = False
@@ -52,7 +52,7 @@ class Run(NamedTuple):
     parent: str = ""
     """The workflow that waits for it."""
     function: str = ""
-    """The name of its function; "" if release 0.3.0 has written this last."""
+    """The name of its function; it may be "" without a journal."""
     is_flagged: bool = False
     """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
     is_unread: bool = False
@@ -60,7 +60,7 @@ class Run(NamedTuple):
     holds: tuple[str, ...] = ()
     """What it must wait for because it was restored from a backup (`holds.py`)."""
     has_journal: bool = False
-    """The fields from here on are stored only with a journal."""
+    """False only in a stored state that `coordinator.migrations.journals` has not converted yet."""
     length: int = 0
     """The number of entries in the journal."""
     size: int = 0
@@ -94,7 +94,8 @@ class Run(NamedTuple):
     rewinds_to: str = ""
     """The step from which an operator has asked to run it again, until the later steps are compensated."""
     format: int = 0
-    """The format of journals that a worker must know to get it; 0 if any will do that reads journals."""
+    """`FORMAT_CALLS` if its journal has such entries, or else 0. It is stored since
+    the previous release reads this."""
     awaited: Mapping[str, str] = MappingProxyType({})
     """The workflows that it waits for, each with the id of the step that ends with it, or with ""."""
     is_irreversible: bool = False

@@ -15,7 +15,6 @@ from itertools import count
 from math import inf
 
 from .._protocol import commands, fingerprints, machine, payload_digests, responses, starts
-from .._protocol.entries import FORMAT
 from .._protocol.errors import HTTP_STATUSES, BadRequest, Conflict, CoordinatorError, IdTaken, NotFound
 from .._protocol.fields import Fields
 from .._protocol.identity import Identity, Match
@@ -92,8 +91,7 @@ class Coordinator:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(later) / 1000 if later else None):
                     await self._changed.wait()
-        cluster = {"cluster": "test", "outdated": [], "format": FORMAT}
-        return {**self._hints(service, worker), "suspects": [], **cluster}
+        return {**self._hints(service, worker), "suspects": [], "cluster": "test"}
 
     async def await_ends(self, request: Answer) -> Answer:
         """Return the awaited workflows that have ended or halted. Without any, wait for a change."""
@@ -180,7 +178,7 @@ class Coordinator:
         if record is None:
             if parent and self.records[parent].status in (Status.ABORTING, Status.FAILED):
                 return responses.busy()
-            run = run._replace(has_journal=True, parent=parent)
+            run = run._replace(parent=parent)
             if worker in self._functions:
                 run = run._replace(process=worker, starts=1)
             record = self.records[gid] = Record(gid, service, command, arguments, run)
@@ -294,7 +292,7 @@ class Coordinator:
                 each.changed_unix_ms,
                 gid,
                 each.status,
-                each.text,
+                each.reported_text,
                 is_stopped=each.is_stopped,
                 may_be_committed=each.may_be_committed,
             )
@@ -346,7 +344,7 @@ def _result(record: Record) -> Answer:
         started_by = record.start.get("started_by", "")
         return responses.ended(
             record.status,
-            record.text,
+            record.reported_text,
             is_stopped=record.is_stopped,
             may_be_committed=record.may_be_committed,
             started_by=started_by,

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from .._protocol.effects import Effects
+from .._protocol.effects import Effects, with_warning
 from .._protocol.entries import Entry
 from .._protocol.machine import Decision
 from .._protocol.state import Run, Status
@@ -43,6 +43,12 @@ class Record:
     @property
     def may_be_committed(self) -> bool:
         return self.is_stopped or self.effects is not Effects.NONE
+
+    @property
+    def reported_text(self) -> str:
+        """`text` as callers and parents get it."""
+        effects = self.effects if self.status is Status.FAILED else None
+        return with_warning(self.text, effects, is_stopped=self.is_stopped)
 
     @property
     def locks(self) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
 """Compares a step's arguments with a digest from before a deploy added fields to their classes.
 
 A field does not count if the recorded step did not have it, and it has its default. The journal says which
-fields a step had (`Entry.fields`), so a changed default still counts. If it does not say, as with release
-0.5.0 or after a class was renamed, a bounded number of combinations is tried.
+fields a step had (`Entry.fields`), so a changed default still counts. If it does not say, as in an old
+entry or after a class was renamed, a bounded number of combinations is tried.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ from contextvars import Context
 from math import ceil, inf
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from .._protocol.entries import FORMAT_STEPS
 from .._protocol.limits import COMMANDS_MAX
 from .._protocol.pacing import Pacer, Round
 from ..errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
@@ -115,8 +114,6 @@ class Connection:
     """Sends the requests of one worker. Its methods raise TransactionError. All are idempotent."""
 
     def __init__(self, transport: Transport, service: str) -> None:
-        self.format = FORMAT_STEPS
-        """The newest format of journals that all coordinators know, as of the last heartbeat."""
         self._transport = transport
         self._service = service
         self._worker = _new_worker_id()
@@ -150,7 +147,6 @@ class Connection:
             self._worker, self._has_lease = _new_worker_id(), False
             raise
         self._cluster, self._has_lease = news["cluster"], True
-        self.format = news.get("format", FORMAT_STEPS)
         return news
 
     def command(

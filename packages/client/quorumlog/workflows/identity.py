@@ -62,7 +62,7 @@ def is_same_step(recorded: Entry, asked: Entry) -> bool:
         return False
     if recorded.type == "post":
         return _name_or_path(recorded) == _name_or_path(asked)
-    if asked.origin and not recorded.origin:  # release 0.3.0 recorded only the short name
+    if asked.origin and not recorded.origin:  # a converted outcome has only the short name
         return recorded.name == asked.name.rpartition(".")[2]
     return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
 
@@ -88,8 +88,8 @@ def look_up(origin: str) -> object:
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
 
 
-def hash_of_release_0_4(digest: Digest) -> str:
-    """Return what release 0.4.0 has stored of the arguments of a task's first step, in `Entry.data`."""
+def old_task_hash(digest: Digest) -> str:
+    """Return the hash of the arguments of a task's first step that old entries have in `Entry.data`."""
     passed = tuple(digest.passed) if digest.function else (digest.passed[0], to_payload(digest.passed[1]))
     try:
         text = to_exact_json(passed, "an argument")

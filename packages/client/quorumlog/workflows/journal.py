@@ -13,13 +13,12 @@ from math import inf
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from .._protocol.backoff import backoff_s
-from .._protocol.entries import FORMAT_CALLS, Entry
+from .._protocol.entries import Entry
 from .._protocol.limits import AWAITED_MAX, FAILURES_MAX
 from ..errors import TransactionError
-from . import legacy
 from .connection import Answer, Connection
 from .inbox import Inbox
-from .legacy import Legacy
+from .migrations.legacy import Legacy, convert
 from .signals import Gone, Halted
 from .tasks import start_task
 
@@ -112,11 +111,6 @@ class Journal:
         return self._seen
 
     @property
-    def records_calls(self) -> bool:
-        """Whether all coordinators know the entries of `FORMAT_CALLS`."""
-        return self._connection.format >= FORMAT_CALLS
-
-    @property
     def timer_s(self) -> float:
         """The time until the next timer is due."""
         return self._due_s - asyncio.get_running_loop().time()
@@ -147,7 +141,7 @@ class Journal:
                 raise Gone
             items += page["items"]
             if len(items) >= page["length"]:
-                return legacy.convert(items, found[0], is_aborting=found[1]["kind"] == "cancel")
+                return convert(items, found[0], is_aborting=found[1]["kind"] == "cancel")
 
     def append(self, entry: Entry) -> None:
         self._entries.append(entry)

@@ -17,7 +17,7 @@ from .signals import Cancelled, Halted
 
 TEXT_CHARACTERS_MAX: Final = 10_000
 
-# Among the attributes of a refusal. Release 0.4.0 takes them for attributes that nobody reads.
+# Among the attributes of a refusal.
 _TYPED: Final = "<typed>"
 """The attributes that JSON would change: the name of each one's standard type or "", and its stored form."""
 _LOST: Final = "<lost>"

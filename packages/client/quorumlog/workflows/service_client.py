@@ -246,8 +246,6 @@ class ServiceClient:
                 if answer["is"] != "error":
                     self._accept(gid, answer)
                     return _settle(first, answer)
-                if answer["error"].startswith("do must be one of"):  # from release 0.7.0 or earlier
-                    answer = {"retry": True, "error": "a fingerprint needs a newer coordinator: upgrade it"}
                 if not answer["retry"]:
                     return _settle(first, Rejected(gid, f"{answer['status']}: {answer['error']}"))
                 if loop.time() >= deadline:  # the coordinator is full, or is being upgraded

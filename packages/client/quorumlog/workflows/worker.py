@@ -19,8 +19,9 @@ from weakref import WeakValueDictionary
 
 from .._protocol.backoff import backoff_s
 from .._protocol.entries import FORMAT
+from .._protocol.release import RELEASE
 from .._protocol.trace_context import read_trace
-from ..errors import TransactionError
+from ..errors import Rejected, TransactionError
 from ..tracing import resume_trace
 from ..values import result_type
 from .arguments import decode_arguments
@@ -95,7 +96,6 @@ class Worker(ServiceClient):
         self._on_probation = ""
         self._stable_at = asyncio.get_running_loop().time() + min(settings.patience_s, STABLE_S_MAX)
         self._is_leaving = False
-        self._outdated: list[str] = []
 
     # --- the life cycle -------------------------------------------------------------------------------------
 
@@ -153,11 +153,12 @@ class Worker(ServiceClient):
                 logger.warning("the cluster was restored from a backup, so this worker replays its workflows")
                 for execution in [*self.executions.values()]:
                     execution.abandon()
-            except AccessDenied as error:
-                if last_problem != (last_problem := str(error)):
-                    logger.error("the coordinator refuses the token of this worker: %s", error)
+            except Rejected as error:  # of its token or its release: an operator must act
+                refused = "the token of this worker" if isinstance(error, AccessDenied) else "this worker"
+                if last_problem != (last_problem := f"the coordinator refuses {refused}: {error}"):
+                    logger.error("%s", last_problem)
                 if loop.time() - accepted_s > self._settings.patience_s:  # the lease has expired
-                    self._results.fail(f"the coordinator refuses the token of this worker: {error}")
+                    self._results.fail(last_problem)
                 await asyncio.sleep(interval_s)
             except TransactionError as error:
                 if last_problem != (last_problem := str(error)):
@@ -180,7 +181,8 @@ class Worker(ServiceClient):
             "own": own,
             "functions": {name: each.limits for name, each in settings.functions.items()},
             "capacity": capacity,
-            "format": FORMAT,
+            "release": RELEASE,
+            "format": FORMAT,  # the previous release reads this
             "host": socket.gethostname(),
         }
         if settings.hide_values:
@@ -196,11 +198,6 @@ class Worker(ServiceClient):
 
     def _hear(self, news: Answer) -> list[asyncio.Task[bool]]:
         """Act on hints, and return the new claims of free workflows."""
-        if news["outdated"] and news["outdated"] != self._outdated:
-            logger.warning(
-                "this worker begins no workflow until %s are upgraded", ", ".join(news["outdated"])
-            )
-        self._outdated = news["outdated"]
         for gid in news["changed"]:
             execution = self.executions.get(gid)
             if execution is None or execution.journal.is_closed:

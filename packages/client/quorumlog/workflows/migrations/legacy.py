@@ -1,6 +1,6 @@
-"""Converts what a workflow stored before it had a journal, under release 0.3.0, into entries.
+"""Converts what a workflow stored before it had a journal into entries.
 
-That release stored only outcomes, in order. It stored a sleep when it began, and never its end. So a sleep
+That form has only outcomes, in order. A sleep was stored when it began, and its end never was. So a sleep
 counts as having ended just before the first outcome that came after its deadline or later in its own branch.
 
 The result depends only on data that no longer changes, so every replay gets the same entries.
@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from .._protocol.entries import Entry
+from ..._protocol.entries import Entry
 
 _EARLY_MS: Final = 50
 """A sleep may end this much before its deadline by the wall clock."""
@@ -29,7 +29,7 @@ class Legacy(NamedTuple):
     events: Mapping[str, str] = {}
     """The events that it has received, as JSON, by name."""
     has_run: bool = False
-    """Whether a worker of that release has had it. Then its steps keep that release's ids."""
+    """Whether a worker had it before the conversion. Then its steps keep the ids of that form."""
 
 
 class Frontier:

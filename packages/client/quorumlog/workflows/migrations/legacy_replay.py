@@ -1,17 +1,17 @@
-"""Replays a workflow that began under release 0.3.0, before it had a journal.
+"""Replays a workflow that began without a journal.
 
 Its converted entries (legacy.py) are handed over first. They count as positions of the replay, but not in the
-journal's `Entry.seen`. That release recorded neither the beginnings of steps nor the closures of scopes.
+journal's `Entry.seen`. The old form has neither the beginnings of steps nor the closures of scopes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .._protocol.entries import Entry
+from ..._protocol.entries import Entry
+from ..replay import Effects, Replay
+from ..scopes import Operation, Place, Scope
 from .legacy import Frontier, Legacy
-from .replay import Effects, Replay
-from .scopes import Operation, Place, Scope
 
 
 class LegacyReplay(Replay):

@@ -1,15 +1,8 @@
-"""Repairs the index of transactions by model. This is needed because of release 0.2.0.
+"""Completes the index of transactions by model, once.
 
-That release does not know the index. Its nodes create transactions without an entry, and its executor removes
-transactions without deleting their entries. Therefore:
-
-* Any write to a transaction that has no entry adds one (`coordinator.storage.records`).
-* The key `models` holds the epoch in which the index is known to be complete. Each change of the executor
-  registry carries this forward to the new epoch. An executor of 0.2.0 does not, so after it the two epochs
-  differ. The primary executor then compares the index with the status index, and corrects it.
-
-Until that is done, searches by model do not use this index. A new cluster has no key `models` either, so its
-first primary makes the same comparison once.
+A transaction whose request lacks `listed` may have no entry there, and the store may have entries of removed
+transactions. So the primary executor compares the index with the status index, corrects it, and sets the key
+`models`. Until then, searches by model do not use the index. A new cluster makes the same comparison.
 """
 
 from __future__ import annotations
@@ -45,22 +38,11 @@ async def complete(tools: Tools, epoch: Epoch) -> None:
             if await records.lists_models(kv):
                 return
             await _compare(kv, epoch)
-            if await kv.write(Write({keys.REGISTRY: epoch.revision}, listed_in(epoch.number))) is not None:
-                return
-            continue  # the registry has changed in the meantime
+            await kv.write(Write(puts={keys.MODELS: keys.MODELS_COMPLETE}))
+            return
         except KVUnavailable as error:
             logger.info("cannot repair the index of transactions by model, will retry: %s", error)
         await asyncio.sleep(RETRY_S)
-
-
-async def inherit(kv: KV, last: int, number: int) -> dict[str, bytes]:
-    """Return the puts that carry "the index is complete" from epoch `last` to epoch `number`, if it was."""
-    listed = await kv.get(keys.MODELS)
-    return listed_in(number) if listed is not None and encoding.decode(listed.value) == last else {}
-
-
-def listed_in(epoch: int) -> dict[str, bytes]:
-    return {keys.MODELS: encoding.encode(epoch)}
 
 
 async def _compare(kv: KV, epoch: Epoch) -> None:

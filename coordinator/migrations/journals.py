@@ -1,0 +1,84 @@
+"""Converts a workflow without a journal, and reads what it stored before.
+
+    quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, as for the workflows of DTM's clients
+    quorumlog/tx/service/NAME/event/GID/EVENT    its mailbox: an event that was sent to it
+
+These keys stay as they are, and the journal's first entry, `converted`, stands for them. Only a worker can
+turn them into entries (`quorumlog.workflows.migrations`), so it asks for them with the command `history`.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from coordinator.storage import encoding, journals, keys, workflows
+from coordinator.storage.kv import KV, Item, Write, prefix_end, together
+from coordinator.storage.records import Stored
+from coordinator.transaction import Status
+from quorumlog._protocol.entries import Entry
+
+RECEIVED: Final = b"{}"
+"""The value of an event in a mailbox that its workflow has received, or for which its wait has timed out."""
+
+
+def conversion(stored: Stored, state: Item, unix_ms: int) -> Write:
+    """Return the write that begins the journal of an unfinished workflow. `state` has its `Run`."""
+    transaction, run = stored.transaction, workflows.run(state.value)
+    call, is_aborting = workflows.call_of(transaction), transaction.status is Status.ABORTING
+    entries = [Entry("converted", at=unix_ms, start=run.starts)]
+    if is_aborting:
+        entries.append(Entry("cancel", data=transaction.rollback_reason))
+    function = run.function or (call.function if call else "")
+    run = run._replace(has_journal=True, length=len(entries), is_aborting=is_aborting, function=function)
+    transaction.has_journal = True
+    puts = {
+        state.key: workflows.encode_run(run),
+        journals.chunk_key(transaction.gid, 0): encoding.encode([*map(Entry.to_json, entries)]),
+    }
+    return together([Write({state.key: state.revision}, puts), stored.update()])
+
+
+async def history(kv: KV, service: str, gid: str) -> list[dict[str, Any]]:
+    """Return what a workflow stored before its conversion, for its worker: its steps, then its mailbox."""
+    steps = [
+        {
+            "branch": key.branch_id,
+            "op": key.op,
+            "kind": outcome.kind,
+            "name": outcome.name,
+            "status": outcome.status.value,
+            "data": outcome.data,
+            "unsure": outcome.is_unsure,
+            "undo": outcome.undo,
+            "began": outcome.began_unix_ms,
+            "ended": outcome.ended_unix_ms,
+            "revision": revision,
+        }
+        for key, outcome, revision in await workflows.steps(kv, gid)
+    ]
+    events = await mailbox(kv, service, gid)
+    return [*steps, *({"kind": "sent", "name": name, "data": data} for name, data in events)]
+
+
+async def mailbox(kv: KV, service: str, gid: str) -> list[tuple[str, str]]:
+    """Return the names and data of the events in a workflow's mailbox that it has not received, in order."""
+    prefix = workflows.event_key(service, gid, "")
+    return [
+        (keys.unescape(item.key.removeprefix(prefix)), encoding.decode(item.value)["data"])
+        for item in sorted(await kv.range(prefix, prefix_end(prefix)), key=lambda item: item.revision)
+        if item.value != RECEIVED
+    ]
+
+
+async def digest_in_mailbox(kv: KV, service: str, gid: str, name: str) -> bytes | None:
+    """Return the digest of an event that was sent to a workflow's mailbox; None if none was."""
+    item = await kv.get(workflows.event_key(service, gid, name))
+    if item is None:
+        return None
+    if item.value != RECEIVED:
+        return journals.event_digest(encoding.decode(item.value)["data"])
+    for _, outcome, _ in await workflows.steps(kv, gid):
+        if (outcome.kind, outcome.name) == ("event", name) and outcome.data != "[]":
+            return journals.event_digest(json.dumps(json.loads(outcome.data)[0]))
+    return None

@@ -1,0 +1,87 @@
+"""Applies the release rule (`raft.release`) to workers, and to the executors of other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from math import inf
+from typing import Any, Final
+
+from coordinator.errors import BadRequest, IncompatibleNode
+from coordinator.storage.kv import KV, KVUnavailable
+from quorumlog._protocol.entries import FORMAT
+from raft.release import OUTDATED, RELEASE, why_incompatible
+
+logger = logging.getLogger(__name__)
+
+ALIVE_S: Final = 3.0
+"""An executor counts as alive for this long after a heartbeat. While there is work, it sends one every
+0.4 s."""
+LOG_INTERVAL_S: Final = 10.0
+"""A worker that is refused tries again several times a second, and there may be many."""
+
+
+def why_refused(worker: str, release: int, journal_format: int) -> str | None:
+    """Return why a worker is too far from this release; None if it is not. 0 is a number that it does not
+    name. One that names neither is served, since the protocol requires neither."""
+    return why_incompatible(worker, release or (OUTDATED if 0 < journal_format < FORMAT else 0))
+
+
+class Releases:
+    """Refuses incompatible workers, and new work while an incompatible executor is alive.
+
+    The members of a cluster refuse each other in their handshake. But coordinators on etcd have none, and
+    know each other only by their heartbeats.
+    """
+
+    def __init__(self, monotonic_s: Callable[[], float]) -> None:
+        self._monotonic_s = monotonic_s
+        self._has_caught_up = asyncio.Event()
+        """Until then, heartbeats may come from the replay of a log, and their senders be long gone."""
+        self._incompatible: dict[int, tuple[int, float]] = {}
+        """By the number of an executor: its release, and when its last heartbeat arrived."""
+        self._next_log_s = -inf
+
+    def check_worker(self, worker: str, release: int, journal_format: int) -> None:
+        """Raise BadRequest if a worker must get no lease. `worker` describes it for people."""
+        if why := why_refused(worker, release, journal_format):
+            text = f"{why}. It gets no workflows: install quorumlog-client 0.{RELEASE} there, and restart it"
+            self._log(text)
+            raise BadRequest(text)
+
+    async def listen(self, kv: KV) -> None:
+        """Catch up with the store, so that heartbeats count from then on."""
+        if not self._has_caught_up.is_set():
+            with suppress(KVUnavailable):
+                await kv.catch_up()
+                self._has_caught_up.set()
+
+    async def hear_all(self) -> None:
+        """Wait until every executor that is alive has been heard."""
+        await self._has_caught_up.wait()
+        await asyncio.sleep(ALIVE_S)
+
+    def receive(self, executor: int, heartbeat: Mapping[str, Any]) -> None:
+        """Note a heartbeat that has just arrived."""
+        release = heartbeat.get("release") or (OUTDATED if heartbeat.get("format", 0) < FORMAT else 0)
+        if self._has_caught_up.is_set() and why_incompatible("", release):
+            self._incompatible[executor] = release, self._monotonic_s()
+
+    def refusal(self, registered: Mapping[int, str]) -> IncompatibleNode | None:
+        """Return why this node must take no new work; None if it may. `registered` has the executors' names
+        by their numbers."""
+        for executor, (release, seen_s) in [*self._incompatible.items()]:
+            if executor in registered and self._monotonic_s() < seen_s + ALIVE_S:
+                why = why_incompatible(f"the coordinator {registered[executor]}", release)
+                text = f"{why}. No new work is accepted: stop all coordinators, and upgrade them together"
+                self._log(text)
+                return IncompatibleNode(text)
+            del self._incompatible[executor]
+        return None
+
+    def _log(self, text: str) -> None:
+        if self._monotonic_s() >= self._next_log_s:
+            self._next_log_s = self._monotonic_s() + LOG_INTERVAL_S
+            logger.error("%s", text)
