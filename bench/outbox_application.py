@@ -1,8 +1,6 @@
 """The processes of outbox_flow.py: the shop's relay, and the account in each of its forms.
 
-    python bench/outbox_application.py ROLE DATABASE KAFKA SHOP_PORT ACCOUNT_PORT
-
-It needs only the client library, so the roles `relay` and `function` also run with that of release 0.11.0.
+python bench/outbox_application.py ROLE DATABASE KAFKA SHOP_PORT ACCOUNT_PORT
 """
 
 from __future__ import annotations

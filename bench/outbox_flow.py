@@ -12,16 +12,16 @@ case       what is measured                                        as a ratio to
 ---------  ------------------------------------------------------  -------------------------------------------
 consumer   orders paid or cancelled per second, out of the topic:  the guide's plain loop
            by a function, by default, with a concurrency of 8, and
-           with that and sharing; by release 0.11.0; by a URL; by
-           DBOS, in order and unordered
+           with that and sharing; by a URL; by DBOS, in order and
+           unordered
 mysql      the same for a function on MySQL, through SQLAlchemy    the guide's plain loop
-relay      orders sent per second, out of the shop's table         release 0.11.0
-latency    the median time from the shop's commit to the payment,  release 0.11.0
+relay      orders sent per second, out of the shop's table
+latency    the median time from the shop's commit to the payment,  a function by default
            at ten orders a second
 memory     the peak of each process, with a backlog of 200,000
 
 The first three have 64 keys, and then only one. A rate counts from the first order that is done, until all
-are or ten seconds have passed. It needs Java, `tests/install-servers sql mysql kafka`, and the git history.
+are or ten seconds have passed. It needs Java, and `tests/install-servers sql mysql kafka`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import subprocess
 import sys
 import time
@@ -57,13 +56,11 @@ from bench.runner import Result, progress
 from bench.transaction_systems import DurablePostgres
 from quorumlog import create_table, outbox
 from tests.support.ports import free_ports
-from tests.support.releases import since
 from tests.support.servers import Mysql
 from tests.support.servers.kafka import Kafka
 
-SCHEMA: Final = "quorumlog-bench-outbox-flow/3"
+SCHEMA: Final = "quorumlog-bench-outbox-flow/4"
 CASES: Final = ("consumer", "mysql", "relay", "latency", "memory")
-RELEASE: Final = since("0.11.0")[0]
 KEYS: Final = 64
 RATE_S_MAX: Final = 10.0
 LATENCY_ORDERS: Final = 100
@@ -83,14 +80,13 @@ class DurableMysql(Mysql):
 class Servers:
     """Kafka, the databases, and the shop's compensation. `reset` gives a run new tables and a new topic."""
 
-    def __init__(self, stack: ExitStack, directory: Path, arguments: argparse.Namespace) -> None:
+    def __init__(self, stack: ExitStack, arguments: argparse.Namespace) -> None:
         self._kafka, self._postgres = stack.enter_context(Kafka()), DurablePostgres()
         stack.callback(self._postgres.stop)
         if "mysql" in arguments.cases:
             self._mysql = DurableMysql()
             stack.callback(self._mysql.stop)
-        self._release, self._dbos = directory / "release", arguments.dbos
-        RELEASE.unpack_library(self._release)
+        self._dbos = arguments.dbos
         self._runs = count()
         self._ports = free_ports(2)
         self._cancelled: set[int] = set()
@@ -167,14 +163,13 @@ class Servers:
         return self._ask("account", "SELECT delay_s FROM payments WHERE number > 0")
 
     @contextmanager
-    def running(self, role: str, *, is_release: bool = False) -> Iterator[subprocess.Popen[bytes]]:
+    def running(self, role: str) -> Iterator[subprocess.Popen[bytes]]:
         """Run a role of outbox_application.py, or "DBOS " and an ordering."""
         program = [sys.executable, str(_HERE / "outbox_application.py"), role]
         if self._dbos and role.startswith("DBOS "):
             program = [str(self._dbos), "-P", str(_HERE / "dbos_consumer.py"), role.removeprefix("DBOS ")]
         places = [self._urls["shop" if role == "relay" else "account"], self._kafka.address]
-        environment = os.environ | ({"PYTHONPATH": str(self._release)} if is_release else {})
-        process = subprocess.Popen([*program, *places, *map(str, self._ports)], env=environment)
+        process = subprocess.Popen([*program, *places, *map(str, self._ports)])
         try:
             yield process
         finally:
@@ -201,21 +196,18 @@ async def _rate(done: Callable[[], int], messages: int) -> float:
 
 async def _consumer(servers: Servers, system: str, messages: int, keys: int) -> float:
     servers.fill_topic(messages, keys)
-    is_release = system == RELEASE.version
-    with servers.running("function" if is_release else system, is_release=is_release):
+    with servers.running(system):
         return await _rate(servers.ended, messages)
 
 
 async def _relay(servers: Servers, system: str, messages: int, keys: int) -> float:
     servers.order(range(messages), keys)
-    with servers.running("relay", is_release=system == RELEASE.version):
+    with servers.running(system):
         return await _rate(servers.sent, messages)
 
 
 async def _latency(servers: Servers, system: str) -> float:
-    is_release = system == RELEASE.version
-    run = partial(servers.running, is_release=is_release)
-    with run("relay"), run("function" if is_release else system):
+    with servers.running("relay"), servers.running(system):
         servers.order(range(1), KEYS)
         await _until(servers.ended)
         for number in range(1, LATENCY_ORDERS):
@@ -242,11 +234,11 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
     rows: dict[str, tuple[list[str], Callable[..., Any]]] = {}
     for keys in (KEYS, 1):
         load, suffix = {"messages": arguments.messages, "keys": keys}, f"keys: {keys}, per s"
-        consumers = ["plain loop", "function", "concurrency 8", "sharing", RELEASE.version, "url", *dbos]
+        consumers = ["plain loop", "function", "concurrency 8", "sharing", "url", *dbos]
         rows[f"consumer, {suffix}"] = consumers, partial(_consumer, **load)
         rows[f"mysql, {suffix}"] = ["plain loop", "function", "concurrency 8"], partial(_consumer, **load)
-        rows[f"relay, {suffix}"] = [RELEASE.version, "relay"], partial(_relay, **load)
-    rows["latency, ms"] = [RELEASE.version, "function", "sharing"], _latency
+        rows[f"relay, {suffix}"] = ["relay"], partial(_relay, **load)
+    rows["latency, ms"] = ["function", "sharing"], _latency
     figures: dict[str, dict[str, list[float]]] = {}
     serving = await servers.serve_shop()
     for row, (systems, measure) in sorted(rows.items()):
@@ -270,8 +262,7 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
     if arguments.dbos and (problem := mismatch(arguments.dbos)):
         raise ValueError(problem)
     with ExitStack() as stack:
-        directory = stack.enter_context(runner.temporary_directory(arguments.directory))
-        figures = asyncio.run(_measure(Servers(stack, directory, arguments), arguments))
+        figures = asyncio.run(_measure(Servers(stack, arguments), arguments))
     table = [["case", "system", "median", "ratio to the first (range of rounds)"]]
     for row, systems in figures.items():
         baseline = next(iter(systems.values()))
@@ -283,7 +274,7 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = runner.new_parser(__doc__, rounds=3)
+    parser = runner.new_parser(__doc__, rounds=3, has_directory=False)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES[:-1])
     parser.add_argument("--messages", type=runner.positive_int, default=10_000, metavar="N")
     parser.add_argument(

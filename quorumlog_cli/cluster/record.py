@@ -1,6 +1,6 @@
 """The file `cluster`: the ports of a local cluster, and which nodes it has.
 
-Clusters created by earlier releases have this file too, so its format must not change.
+It outlives an upgrade, so its format must not change.
 """
 
 from __future__ import annotations

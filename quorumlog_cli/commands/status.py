@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 _STATUS_HELP = """\
 Ask every endpoint for its own view, and print a row for each: member id, version of etcd's API, role, Raft
-term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" for etcd and
-for the first release, which do not report it). If an endpoint does not answer, its row has the reason.
+term, highest applied index, revision, size of the store on disk, and release of quorumlog ("-" for etcd).
+If an endpoint does not answer, its row has the reason.
 The table also has the storage format. Below it, a line on standard error says why the leader last changed.
 
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.

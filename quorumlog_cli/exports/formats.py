@@ -10,8 +10,8 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_
 
 The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
 edit would break. A file with neither line, as people and `grep` write it, is valid too. So the line
-of a key has all that an import needs. Release 0.8.0 wrote `lease`, `ttl_s` and `cluster` into a line of their
-own, as `{"header":{...}}`, which is still read.
+of a key has all that an import needs. A file may also have `lease`, `ttl_s` and `cluster` in a line of their
+own, as `{"header":{...}}`. That form is only read.
 
     {"header":{...},"kvs":[{"key":BASE64,"value":BASE64,...}],"count":1}    etcdctl get -w json
     [{"key":TEXT,"flags":0,"value":BASE64}]                                 consul kv export

@@ -2,9 +2,8 @@
 
 The best evidence is the cluster's history: at the revision of the file, a key had that lease. It may be any
 key that the user can read, since keys can be renamed in the file. If that revision cannot be read, the id of
-the cluster decides. It is weaker, since clusters that were started with the same settings share it. An export
-of 0.7.0, or a filtered one of 0.8.0, has neither that id nor a TTL. Its lease then counts as local, so that
-an old backup can still be imported.
+the cluster decides. It is weaker, since clusters that were started with the same settings share it. A file
+may have neither that id nor a TTL. Its lease then counts as local, so that such a backup can be imported.
 
 The line of a key has the revision of its put. A put at another revision is no evidence: an earlier import may
 have made it. That revision also serves if the file has lost its first line, or comes from a restored copy,

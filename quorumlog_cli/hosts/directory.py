@@ -324,7 +324,7 @@ def _updated_host(
     else:
         change = _renewal(folder, _MEMBER_CERTIFICATE, authority, addresses)
     if edit and (settings := _edited(folder / _SETTINGS, edit)):
-        # The script of release 0.7.0 cannot install changed settings.
+        # The folder may have a script that does not install changed settings.
         files = {_SCRIPT: host_files[_SCRIPT], _SETTINGS: settings, **change.files}
         return change._replace(state="updated", files=files)
     return change

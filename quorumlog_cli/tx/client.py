@@ -191,10 +191,7 @@ class CoordinatorClient:
 
     def census(self, what: str, query: Query) -> Json:
         """Return {what: [...], "more": ...}, for "workers" or "functions". Raises AskError."""
-        try:
-            return self._ask("GET", f"/v1/{what}?{urlencode(list(query))}", wants=what)
-        except UnknownTransaction:
-            raise AskError(f"the release of {self.address} does not list {what}", Exit.REFUSED) from None
+        return self._ask("GET", f"/v1/{what}?{urlencode(list(query))}", wants=what)
 
     def change_schedule(self, name: str, how: str) -> Json:
         """Pause, resume or remove a schedule, and return all schedules. Raises AskError."""
@@ -229,11 +226,7 @@ class CoordinatorClient:
 
     def _find_ready_node(self, deadline: float) -> None:
         """Put a node first that reaches a majority. Raises AskError if there is none."""
-        try:
-            self._first_response("GET", _READY, None, deadline, is_idempotent=True).close()
-        except AskError as error:  # a node of an earlier release refuses, which shows that it is alive
-            if error.exit_status is not Exit.REFUSED:
-                raise
+        self._first_response("GET", _READY, None, deadline, is_idempotent=True).close()
         self._ready_until_s = time.monotonic() + READY_FOR_S
 
     def _first_response(
@@ -269,12 +262,11 @@ class CoordinatorClient:
                             unsettled.append(_outcome_unknown(f"{address}: {error}"))
                 except AskError as error:
                     refusal = error
-                    is_too_old = isinstance(error, _UnknownRoute) and path != _READY
                     if error.exit_status is Exit.UNKNOWN:
                         unsettled.append(error)
                     if error.exit_status in (Exit.UNKNOWN, Exit.UNAVAILABLE):
                         retriable.add(address)
-                    elif not is_too_old:
+                    elif not isinstance(error, _UnknownRoute):
                         if is_change and (unsettled or in_flight) and error.exit_status is Exit.REFUSED:
                             unknown = _outcome_unknown(f"an attempt got no answer, and the next was {error}")
                             raise _RepeatRefused(str(unknown), Exit.UNKNOWN) from None

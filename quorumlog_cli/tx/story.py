@@ -97,8 +97,7 @@ def describe(
             rows = (_timeline_row(entry, parse_time(entry["started"])) for entry in actions)
             yield from ("", *columns([TIMELINE_HEADER, *rows]))
         return
-    header = _STEPS_HEADER if transaction["type"] != "workflow" else (*_STEPS_HEADER[:-1], "NAME")
-    yield from columns([header, *_steps(transaction, now)])
+    yield from columns([_STEPS_HEADER, *_steps(transaction, now)])
     yield ""
     yield from timeline(transaction, now)
 
@@ -135,7 +134,7 @@ def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator
 
 
 def _locks(runs_in: Json) -> Iterator[tuple[str, str]]:
-    """Say which keys a workflow holds or waits for, and who waits for it. Older nodes have no such fields."""
+    """Say which keys a workflow holds or waits for, and who waits for it."""
     if runs_in.get("locks"):
         yield "wants lock" if runs_in["blocked_by"] else "holds lock", _listed(runs_in["locks"])
     if runs_in.get("blocks"):
@@ -179,7 +178,7 @@ def next_event(transaction: Json, now: datetime) -> str:
     if is_over(transaction):
         return "nothing: it is over"
     if runs_in := transaction.get("runs_in"):
-        if runs_in.get("waits_for") == "operator":  # older nodes do not say that
+        if runs_in.get("waits_for") == "operator":
             if (transaction.get("attention") or "").startswith((CONTRADICTED, UNCHECKED, ROLLBACK_HELD)):
                 return "held after a restore, until `quorumlog tx release`"
             return "waits for `quorumlog tx retry` or `tx rollback`"
@@ -424,8 +423,7 @@ def stop_warning(transaction: Json) -> Iterator[str]:
 AFTER_RESTORE: Final = (
     "What workflows did after the backup cannot be known: their messages, events, cancels and points of no"
     " return are lost, and steps without a barrier run again.",
-    "A workflow needs attention if a barrier contradicts its journal, and before it is rolled back. Workers"
-    " with the library of 0.5.0 or earlier check neither.",
+    "A workflow needs attention if a barrier contradicts its journal, and before it is rolled back.",
     "See `quorumlog tx list --attention`, and then `quorumlog tx release --attention --reason TEXT`.",
 )
 

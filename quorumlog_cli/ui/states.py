@@ -106,7 +106,7 @@ async def observe(node: Node, nodes: Sequence[Node], after: int, threads: Execut
 
     answer = await asyncio.get_running_loop().run_in_executor(threads, ask)
     if not answer.get("ok"):
-        raise AskError(f"{answer.get('error')}. Restart it if it runs an earlier release")
+        raise AskError(str(answer.get("error")))
     return _report(node.name, answer, nodes)
 
 
@@ -123,7 +123,7 @@ def _report(name: str, answer: Json, nodes: Sequence[Node]) -> Report:
         term=raft["term"],
         leader=names.get(raft["leader"], ""),
         first_index=raft["first_index"],
-        snapshot_index=answer["raft"].get("snapshot_index", 0),  # release 0.5.0 does not report it
+        snapshot_index=raft["snapshot_index"],
         last_index=raft["last_index"],
         stable_index=raft["stable_index"],
         commit_index=raft["commit_index"],

@@ -283,7 +283,6 @@ class Comparison(StateCheck):
             to,
             self._core.term,
             self.confirmed_index if has_state else replica.applied_index,
-            (),
             digest_index if digest else 0,
             digest,
             next_digest_index,

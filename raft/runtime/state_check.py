@@ -50,7 +50,7 @@ class StateCheck(Plugin):
         elif isinstance(message, StateReport) and message.vote:
             # The sender compares states, and must not wait for this member's vote.
             reply = StateReport(
-                core.node_id, message.sender, core.term, core.applied_index, (), 0, "", 0, knows_switch=True
+                core.node_id, message.sender, core.term, core.applied_index, 0, "", 0, knows_switch=True
             )
             self._parts.transport.send([reply])
 

@@ -16,30 +16,22 @@ VirtualClock, VirtualNetwork and PowerCutDisk know nothing of the simulator. Clu
 check any other run that reports its events to them.
 """
 
-from typing import TYPE_CHECKING
-
 from raft.testing.check import CheckFailed, check
 from raft.testing.checkers.cluster import Cluster
 from raft.testing.checkers.invariants import Violation
 from raft.testing.checkers.linearizability import AnswerChecker
 from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile, draw_profile
-from raft.testing.planted_bug import PlantedBug as CoreBug
 from raft.testing.simulator import STEPS, Result, Simulation, run_seed
 from raft.testing.world.clock import TICK, VirtualClock
 from raft.testing.world.disk import PowerCut, PowerCutDisk
 from raft.testing.world.network import VirtualNetwork
 
-if TYPE_CHECKING:
-    from raft.testing.planted_bugs.catalog import PLANTED_BUGS as CORE_BUGS
-
 __all__ = [
-    "CORE_BUGS",
     "STEPS",
     "TICK",
     "AnswerChecker",
     "CheckFailed",
     "Cluster",
-    "CoreBug",
     "CoreSettings",
     "NetworkFaults",
     "PowerCut",
@@ -54,12 +46,3 @@ __all__ = [
     "draw_profile",
     "run_seed",
 ]
-
-
-def __getattr__(name: str) -> object:
-    """Load the planted bugs only for a program that asks for them."""
-    if name != "CORE_BUGS":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from raft.testing.planted_bugs.catalog import PLANTED_BUGS
-
-    return PLANTED_BUGS

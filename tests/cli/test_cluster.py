@@ -272,7 +272,7 @@ def test_a_restore_that_is_refused_writes_nothing(
 
 
 def test_the_state_of_a_process() -> None:
-    assert process_state(os.getpid()) == ("running", started_at(os.getpid()))  # as 0.4.0 wrote it
+    assert process_state(os.getpid()) == ("running", started_at(os.getpid()))
     for pid in (2**22 + 1, -1, 10**30):
         assert process_state(pid) == ("stopped", 0)
 

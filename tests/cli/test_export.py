@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import subprocess
-import sys
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -37,7 +36,6 @@ from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.etcd import ETCDCTL, running_etcd
 from tests.support.kvstore.replicas import LocalServer
-from tests.support.releases import python_arguments, since
 from tests.support.users import APP, etcdctl, require_login
 
 DATA = st.binary() | st.text().map(str.encode)
@@ -85,7 +83,7 @@ def lines(pairs: dict[str, str]) -> bytes:
 
 
 def lease_line(lease: int, ttl_s: int, cluster_id: int) -> str:
-    """As release 0.8.0 wrote it."""
+    """A lease in a line of its own, which is only read."""
     return json.dumps({"header": {"lease": f"{lease:x}", "ttl_s": ttl_s, "cluster": f"{cluster_id:x}"}})
 
 
@@ -230,7 +228,7 @@ def test_a_compacted_cluster_still_knows_its_ended_leases(run, ours, key, file, 
 
 
 @pytest.mark.parametrize(
-    "ttl_line", ["", '{"header":{"lease":"7","ttl_s":600}}'], ids=["0.7.0", "with a TTL"]
+    "ttl_line", ["", '{"header":{"lease":"7","ttl_s":600}}'], ids=["without a TTL", "with a TTL"]
 )
 def test_a_compacted_cluster_imports_a_file_that_names_no_cluster(run, ours, file, ttl_line) -> None:
     with SyncClient(ours, timeout_s=60) as client:
@@ -284,7 +282,7 @@ def test_keys_move_to_another_cluster_with_their_ttl(run, etcd, ours, key, file,
 
 
 def edited_exports(exported: str) -> Iterator[str]:
-    """Yield the export of one leased key: renamed or not, filtered or not, and as each release writes it."""
+    """Yield the export of one leased key: renamed or not, filtered or not, and in each form of the file."""
     first, line, last = exported.splitlines()
     entry = json.loads(line)
     ttl = lease_line(int(entry["lease"], 16), entry["ttl_s"], int(entry["cluster"], 16))
@@ -469,23 +467,6 @@ def test_a_script_removes_the_lease_from_every_line(run, client, key, file) -> N
     assert [line["key"] for line in edited if line.pop("lease", None)] == [key]
     file.write_text("\n".join(map(json.dumps, edited)))
     assert run("import", file)[0] == 0 and client.get(key).lease == 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", since("0.7.0"), ids=str)
-def test_an_earlier_release_imports_the_fields_that_it_knows(
-    run, etcd, client, key, file, tmp_path, release
-) -> None:
-    client.put(key, "v", ttl_s=600)
-    lease = client.get(key).lease
-    first, line, last = run("export", key)[1].splitlines()
-    known = {name: json.loads(line)[name] for name in ("key", "value", "lease")}
-    file.write_text("\n".join([first, json.dumps(known), last]))
-    client.delete(key)
-    release.unpack(tmp_path / "old")
-    program = [sys.executable, *python_arguments(tmp_path / "old", "quorumlog")]
-    subprocess.run([*program, "import", file, "--endpoints", etcd, "--timeout=60"], check=True)
-    assert client.get(key).lease == lease
 
 
 def test_only_a_lease_from_another_cluster_is_renewed(run, client, key, file, monkeypatch) -> None:

@@ -201,15 +201,6 @@ def test_show_lists_no_compensation_for_a_step_that_has_none(run: Run, fake: Fak
     assert "being rolled back, 0 of 1 steps done" in shown
 
 
-def test_show_lists_the_rollback_of_a_workflow_although_it_has_no_url(
-    run: Run, fake: FakeCoordinator
-) -> None:
-    calls = [call("01", "rollback", "", attempts=1, status="succeed")]
-    fake.add(transaction("t", type="workflow", status="aborting", calls=calls))
-    fake.has_stories = False
-    assert re.findall(r"^0\d/\w+", ok(run("show", "t", at=fake)), re.M) == ["01/rollback"]
-
-
 def test_a_node_of_an_old_release_says_so_or_is_passed_over(run: Run, fake: FakeCoordinator) -> None:
     send = ("send", "w", "--event", "ok", "--reason", "why")
     fake.failures["/v1/transactions/w/send"] = 404, {"error": "404: Not Found", "applied": "no"}

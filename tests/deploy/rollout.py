@@ -78,15 +78,3 @@ async def check_scaling(kubectl: Kubectl) -> None:
         assert "by one at a time" in kubectl.attempt(*arguments).stderr
     for replicas in (4, 0):
         kubectl("scale", SET, f"--replicas={replicas}")
-
-    # The manifest of release 0.6.0 had the default strategy.
-    earlier = "".join(line for line in MANIFEST.read_text().splitlines(True) if "updateStrategy" not in line)
-    for mode in ("--server-side=false", "--server-side=true"):
-        kubectl("delete", SET, "--cascade=background")
-        kubectl("apply", mode, "-f", "-", stdin=earlier)
-        if mode.endswith("true"):
-            kubectl(
-                "patch", SET, "-p", '{"spec":{"updateStrategy":{"type":"OnDelete","rollingUpdate":null}}}'
-            )
-        kubectl("apply", mode, "-f", MANIFEST)
-        assert kubectl("get", SET, "-o", "jsonpath={.spec.updateStrategy.type}") == "OnDelete"

@@ -14,12 +14,7 @@ from aiohttp.test_utils import TestServer
 from tests.support.ports import free_port
 
 ID_TAKEN = "there is another transaction with this id"
-
-
-def conflict(known: dict[str, Any]) -> tuple[int, str]:
-    """The answer of the coordinator: see `_conflict` in coordinator/coordinator.py."""
-    reason = f" ({known['rollback_reason']})" if known.get("rollback_reason") else ""
-    return 409, f"current status '{known['status']}'{reason}, transaction {known['gid']} cannot be submitted"
+DECIDED = "the text is for people"
 
 
 class FakeCoordinator:
@@ -40,8 +35,6 @@ class FakeCoordinator:
         self.status_of_ongoing = "submitted"
         self.time_is_up_at = 0
         """The number of the request during which a minute passes, so that all time limits end."""
-        self.is_old = False
-        """Whether the nodes are of a version that says the status of a transaction only in its text."""
         self.authorization: str | None = None
         """The Authorization header of the last request."""
         self.urls = ""
@@ -82,15 +75,14 @@ class FakeCoordinator:
         answer = {"dtm_result": result, "message": message}
         if message == ID_TAKEN:
             answer["reason"] = "id_taken"
-        elif status == 409 and not self.is_old:
+        elif status == 409:
             known = self.transactions[(await request.json())["gid"]]
             answer |= {"status": known["status"], "rollback_reason": known.get("rollback_reason", "")}
-            answer["message"] = "the text is for people"
         return web.json_response(answer, status=status)
 
     def prepare(self, body: dict[str, Any]) -> tuple[int, str]:
         known = self.transactions.setdefault(body["gid"], body | {"status": "prepared"})
-        return (200, "") if known["status"] == "prepared" else conflict(known)
+        return (200, "") if known["status"] == "prepared" else (409, DECIDED)
 
     def registerBranch(self, body: dict[str, Any]) -> tuple[int, str]:
         assert all(isinstance(value, str) for value in body.values())
@@ -106,7 +98,7 @@ class FakeCoordinator:
         if known["status"] == "prepared":
             known["status"] = "submitted"
         if known["status"] in ("aborting", "failed"):
-            return conflict(known)
+            return 409, DECIDED
         if body.get("wait_result") and self.ongoing:
             self.ongoing -= 1
             known.update(status=self.status_of_ongoing, rollback_reason=self.refusal)

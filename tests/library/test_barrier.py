@@ -60,16 +60,16 @@ def test_table_of_cases(bank: Bank, case: str, kind: str) -> None:
     assert (bank.balance(), bank.rows()) == (int(balance), set(recorded.split()) | blocked)
 
 
-@pytest.mark.parametrize("is_old_release", [False, True])
+@pytest.mark.parametrize("lacks_blocking_row", [False, True])
 @pytest.mark.parametrize(
     ("tried", "first", "second"),
     [("try", "confirm", "cancel"), ("try", "cancel", "confirm"), ("", "cancel", "confirm")],
 )
 def test_a_decision_excludes_the_opposite_one(
-    bank: Bank, tried: str, first: str, second: str, is_old_release: bool
+    bank: Bank, tried: str, first: str, second: str, lacks_blocking_row: bool
 ) -> None:
     *_, answer = run(bank, f"{tried}, {first}", kind="tcc")
-    if is_old_release:
+    if lacks_blocking_row:
         with closing(bank.connect()) as connection:
             connection.cursor().execute("DELETE FROM dtm_barrier WHERE op = 'confirm' AND reason = 'cancel'")
             connection.commit()
@@ -171,7 +171,6 @@ def test_the_first_answer_is_what_a_retry_will_get(bank: Bank) -> None:
 
 
 def test_keys_that_are_not_strings_are_restored_and_also_found_as_strings(bank: Bank) -> None:
-    """Release 0.3.0 returned the strings."""
     for work in (lambda cursor: {7: 30, "seats": 2}, lambda cursor: None):
         result = call(bank.connect, barrier(), work)
         assert ([*result], result[7], result["7"]) == ([7, "seats"], 30, 30)

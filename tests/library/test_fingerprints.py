@@ -135,7 +135,7 @@ def test_it_overrules_the_digest_at_a_barrier(bank: Bank, first, second, digest:
     assert (call(first, "1"), call(second, digest)) == (True, is_retry)
     with closing(bank.connect()) as connection:
         (cursor := connection.cursor()).execute("SELECT trans_type FROM dtm_barrier")
-        assert cursor.fetchone()[0].partition(" ")[2] == "1" * 8  # as release 0.7.0 reads it
+        assert cursor.fetchone()[0].partition(" ")[2] == "1" * 8
 
 
 @pytest.mark.slow

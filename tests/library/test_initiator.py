@@ -129,23 +129,18 @@ async def test_a_saga_that_takes_its_time(fake: FakeCoordinator, coordinator: Co
     assert len(fake.requests) == 4
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_a_saga_that_is_rolled_back(
-    fake: FakeCoordinator, coordinator: Coordinator, is_old: bool
-) -> None:
-    fake.refusal, fake.is_old = "not enough money", is_old
+async def test_a_saga_that_is_rolled_back(fake: FakeCoordinator, coordinator: Coordinator) -> None:
+    fake.refusal = "not enough money"
     order = saga()
     with pytest.raises(RolledBack, match=f"{order.gid}: rolled back: not enough money") as caught:
         await coordinator.run(order)
     assert (caught.value.gid, caught.value.reason) == (order.gid, "not enough money")
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 async def test_a_saga_that_is_still_being_rolled_back(
-    fake: FakeCoordinator, coordinator: Coordinator, is_old: bool
+    fake: FakeCoordinator, coordinator: Coordinator
 ) -> None:
     """The coordinator says so only in its answer to the retry."""
-    fake.is_old = is_old
     fake.refusal, fake.ongoing, fake.status_of_ongoing = "not enough money", 1, "aborting"
     order = saga()
     with pytest.raises(RollingBack, match=f"{order.gid}: being rolled back: not enough money") as caught:

@@ -1,4 +1,4 @@
-"""Values that releases 0.3.0 and 0.4.0 accepted are still accepted, and none is used with a wrong value."""
+"""Values that JSON cannot represent exactly are accepted, and none is used with a wrong value."""
 
 import json
 from copy import deepcopy
@@ -119,7 +119,7 @@ def test_a_class_reads_its_own_form():
         from_json('{"total": 15, "tip": 1}', Priced)
 
 
-def test_journals_keep_the_form_of_release_0_4_0():
+def test_journals_keep_their_stored_form():
     assert to_stored(Priced(), "it", Priced) == to_exact_json(Priced(), "it") == '{"price": 5}'
     with pytest.raises(NotStorable):
         to_exact_json(Hidden(cost=7), "it")

@@ -184,7 +184,7 @@ class Barrier:
         )
         self._hashes = (f"#{fingerprint_hash}" if fingerprint_hash else "") + (f" {digest}" if digest else "")
         """They share the column `trans_type`, so that existing tables need no migration. The digest comes
-        last, since release 0.7.0 takes everything after the space for it."""
+        last: it is everything after the space."""
         self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
         self._identity = Identity(fingerprint_hash, (digest, canonical_digest) if digest else None)
         if canonical_digest:

@@ -53,9 +53,6 @@ DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.
 """The nodes of `quorumlog cluster start`."""
 TIMEOUT_S: Final = 30.0
 
-_DECISION: Final = re.compile(r"current status '(\w+)'(?: \((.*)\))?, transaction \S+ cannot be", re.S)
-"""How older nodes respond to a request for a transaction that has been decided. Newer ones also send the
-fields `status` and `rollback_reason`."""
 _BASE_URL: Final = re.compile(r"https?://(\[[^\]/@]+\]|[^\s\[\]/:@?#]+)(:\d*)?", re.I)
 _GOES_BACK: Final = {"aborting": RollingBack, "failed": RolledBack}
 
@@ -446,8 +443,6 @@ class Coordinator:
         if reply.status == 409 and not (isinstance(content, dict) and content.get("reason") == "id_taken"):
             if isinstance(content, dict) and "status" in content:
                 status, reason = str(content["status"]), content.get("rollback_reason")
-            elif decision := _DECISION.match(text):
-                status, reason = decision.groups()
             else:
                 status, reason = "failed" if "wait_result" in body else "", text
             if isinstance(content, dict) and content.get("stopped"):

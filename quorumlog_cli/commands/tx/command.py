@@ -490,16 +490,11 @@ def run_list(args: argparse.Namespace) -> Exit:
 def run_show(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
         from quorumlog_cli.tx import story
-        from quorumlog_cli.tx.client import UnknownTransaction
 
         transaction = client.transaction(args.gid)
         query = [(name, str(value)) for name in ("step", "limit", "offset") if (value := getattr(args, name))]
         if query or transaction["type"] == "workflow":
-            try:
-                transaction = {**transaction, "story": client.story(args.gid, query)}
-            except UnknownTransaction:  # also the answer of a node whose release has no histories
-                if query:
-                    raise
+            transaction = {**transaction, "story": client.story(args.gid, query)}
         if output.is_json:
             output.json(transaction)
             return Exit.OK

@@ -52,8 +52,7 @@ def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
 def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
     """Return the lines of one screen, most important first."""
     status = seen["status"]
-    older = [status["executor"]["node"]] if status["executor"] else []
-    executors = printable(", ".join(status.get("executors", older)) or "nobody")
+    executors = printable(", ".join(status["executors"]) or "nobody")
     yield f"{clock(now, now)}  node {printable(status['node'])} at {address}, executors: {executors}"
     yield f"{status['unfinished']} unfinished, {status['attention']} of them in need of attention"
     yield _rate(seen["newest"], now)

@@ -86,7 +86,7 @@ def test_every_operation_finds_the_other_spelling(site, key_type, stored, one, o
     assert call("reserve", 8, other, name="bob") == (SHORT, 2, 8)
     assert call("reserve", 7, other) == (RESERVED, 3, 7)
     assert call("try", 6, one) == (DONE, 4, 6)
-    # Processes of earlier versions look for exactly this.
+    # Stored rows have exactly this.
     assert site.execute("SELECT row_key FROM quorumlog_reservations") == [
         (json.dumps(one, ensure_ascii=False),)
     ]

@@ -184,7 +184,7 @@ async def test_another_program_has_prepared_a_binary_id(shop: Shop, coordinator:
 
 
 @shops("pymysql")
-@pytest.mark.parametrize("qualifier", ["1798299000 shop", ""], ids=["version 0.4.0", "DTM"])
+@pytest.mark.parametrize("qualifier", ["1798299000 shop", ""], ids=["ours", "DTM"])
 async def test_a_branch_of_another_client_is_finished(shop: Shop, qualifier: str) -> None:
     prepare_by_hand(shop.server, f"'old-01', '{qualifier}'", TAKE)
     assert (await shop.call("commit", gid="old"), shop.balance()) == (200, 70)

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import os
 import sqlite3
-import sys
 from collections.abc import AsyncIterator
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -23,7 +20,6 @@ from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.coordinator.world import World
 from tests.support.outbox_producer import Producer, until
 from tests.support.ports import free_port
-from tests.support.releases import BEFORE_JOURNALS, python_arguments
 
 SHOP = SyncWorkflowClient("shop", "http://127.0.0.1:1")
 """Its address is never used."""
@@ -228,27 +224,3 @@ async def test_the_largest_requests_are_delivered(producer, database, url, text:
     async with producer.relay(coordinator=url):
         await until(lambda: producer.is_done() or producer.status().stuck)
     assert not producer.status().stuck
-
-
-@pytest.mark.slow
-async def test_a_relay_of_the_last_release_leaves_the_row(producer, database, tmp_path: Path, url) -> None:
-    SHOP.start_in_transaction(database, order, "o", CART)
-    database.commit()
-    BEFORE_JOURNALS.unpack(tmp_path)
-    (tmp_path / "shop.py").write_text("import sqlite3\ndef connect(): return sqlite3.connect('producer.db')")
-    relay = await asyncio.create_subprocess_exec(
-        *(sys.executable, *python_arguments(tmp_path, "quorumlog"), "outbox", "relay", "shop:connect"),
-        cwd=tmp_path,
-        env=os.environ | {"QUORUMLOG_COORDINATOR": url},
-    )
-    try:
-        await until(lambda: producer.status().stuck)
-        producer.execute("UPDATE quorumlog_outbox SET failures = 1000, lease = '', due_unix_ms = 0")
-        await until(lambda: producer.status().stuck[0].failures > 1000)
-    finally:
-        relay.terminate()
-        await relay.wait()
-    (stuck,) = producer.status().stuck
-    assert stuck.state == "waiting" and "must be a URL" in stuck.reason
-    assert outbox.retry(producer.connect, stuck.id)
-    await deliver(producer, url)

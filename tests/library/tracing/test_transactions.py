@@ -16,7 +16,6 @@ from tests.library.tracing.conftest import OTHER, PARENT, TRACE_ID, traceparent
 from tests.library.tracing.sagas import post, saga_of
 from tests.support.coordinator import world as cluster
 from tests.support.outbox_producer import largest_payload, until
-from tests.support.releases import BEFORE_JOURNALS, python_arguments
 
 __all__ = ["broker"]
 
@@ -121,25 +120,6 @@ async def test_a_kafka_record_has_it_unless_that_makes_it_too_large(producer, br
         traceparent(request).encode(),
         None,
     ]
-
-
-@pytest.mark.slow
-async def test_a_relay_of_the_last_release_ignores_it(participant, producer, sdk, tmp_path) -> None:
-    base = participant.url
-    with sdk.span("request"):
-        producer.add(f"{base}/plain", [1])
-        producer.add(f"{base}/fail", [1], reverse=f"{base}/undo", check_back=f"{base}/refuse", failures_max=1)
-    BEFORE_JOURNALS.unpack(tmp_path)
-    (tmp_path / "shop.py").write_text("import sqlite3\ndef connect(): return sqlite3.connect('producer.db')")
-    command = (*python_arguments(tmp_path, "quorumlog"), "outbox", "relay", "shop:connect")
-    relay = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=tmp_path)
-    try:
-        await until(producer.is_done)
-    finally:
-        relay.terminate()
-        await relay.wait()
-    calls = ("/plain action", "/fail msg", "/refuse msg", "/undo action")
-    assert participant.parents() == dict.fromkeys(calls, "")
 
 
 def test_the_library_does_not_import_open_telemetry() -> None:

@@ -111,7 +111,6 @@ MESSAGES = st.one_of(
         m.StateReport,
         **ENVELOPE,
         applied_index=NUMBERS,
-        failures=st.tuples(NUMBERS, NUMBERS),
         digest_index=NUMBERS,
         digest=st.text("0a"),
         next_digest_index=NUMBERS,

@@ -233,8 +233,6 @@ class FakeCoordinator:
         self.failures: dict[str, tuple[int, dict[str, Any]]] = {}
         """Path -> the status and the body that replace the normal answer."""
         self.stories: dict[str, dict[str, Any]] = {}
-        self.has_stories = True
-        """False for a node of an earlier release."""
         self.ack: dict[str, Any] = {}
         """What the answer to a change says of the ack policy."""
         self._may_change = asyncio.Event()
@@ -372,8 +370,6 @@ class FakeCoordinator:
 
     async def _story(self, request: web.Request) -> web.Response:
         gid = request.match_info["gid"]
-        if not self.has_stories:
-            return _json({"error": "404: Not Found", "applied": "no", "retry": False}, 404)
         return _json(self.stories.get(gid) or story(gid))
 
     async def _functions(self, request: web.Request) -> web.Response:

@@ -1,7 +1,7 @@
 """The fields of a message that have no column of their own.
 
 They are a URL fragment at the end of the column `check_back`, which may otherwise be empty. So existing
-tables need no migration. Older relays keep the fields that they do not know.
+tables need no migration. A relay keeps the fields that it does not know.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class Reversal(NamedTuple):
     Attributes:
         message_id: The id that `add` returned.
         cause: "refused" if the consumer refused the message, or "failed" if the relay gave up after failures.
-            "unknown" if a relay of release 0.9.0 or earlier has made that decision, or this call.
+            "unknown" if the row of the message records no cause.
         reason: The consumer's text for a refusal, with credentials masked, or how many attempts have failed.
     """
 

@@ -41,10 +41,7 @@ class Lost:
 
 
 class RestoredKeys(dict[Any, Any]):
-    """A dict whose keys were not all strings. Each is also found by its string in JSON, as `"7"` for 7.
-
-    Release 0.3.0 returned those strings, so programs written for it look them up.
-    """
+    """A dict whose keys were not all strings. Each is also found by its string in JSON, as `"7"` for 7."""
 
     def _key(self, key: Any) -> Any:
         if not isinstance(key, str) or super().__contains__(key):

@@ -4,8 +4,6 @@ It is the value's JSON. If that alone would give another value, a second line li
 
     {"202": 98, "400": 2}
     [[[], "keys", []]]
-
-Release 0.4.0 cannot parse that, so its workers halt rather than use the JSON as it is.
 """
 
 from __future__ import annotations

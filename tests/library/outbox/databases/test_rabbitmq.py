@@ -91,7 +91,7 @@ async def test_queues_and_exchanges(producer: Producer, broker: Rabbitmq, name: 
         ("/", "", ""),
         ("/" + "é" * 127 + "x", "", "é" * 127 + "x"),
         ("%2Feu/orders", "/eu", "orders"),
-        ("/eu/orders", "/eu", "orders"),  # these three are how earlier versions read a URL
+        ("/eu/orders", "/eu", "orders"),  # these three are split at the last slash
         ("/a%20b", "", "a%20b"),
         ("/100%ff", "", "100%ff"),
     ],

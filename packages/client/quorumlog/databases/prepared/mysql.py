@@ -110,7 +110,7 @@ class OnMysql(Prepared):
 
     async def find(self) -> str:
         [[schema]] = await self._database.select("SELECT DATABASE()")
-        # Version 0.4.0 truncates a long name, and DTM's clients record none.
+        # A long name is shortened or only truncated. DTM's clients record none.
         ours = (_shorten(schema), schema.encode()[:_SCHEMA_BYTES_MAX], b"")
         for xid in await _recover(self._database):
             if (xid.name, xid.format) == (self._name.encode(), _OUR_FORMAT) and xid.origin[1] in ours:

@@ -137,8 +137,8 @@ class _Connection:
     async def _route(self, message: Message) -> None:
         """Publish to what the URL names.
 
-        Rows and programs of earlier versions split the URL at its last slash, and have no escapes. That
-        reading still holds if it names an exchange with a slash that exists, or if the other finds no queue.
+        A stored URL may have a second form, which is split at its last slash and has no escapes. That
+        reading holds if it names an exchange with a slash that exists, or if the other finds no queue.
         """
         exchange, _, routing_key = message.url.removeprefix("rabbitmq://").rpartition("/")
         decoded = exchange_and_key(message.url)

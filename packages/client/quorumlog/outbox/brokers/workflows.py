@@ -1,7 +1,7 @@
 """Delivers starts of workflows, and messages to them: `workflow://start` and `workflow://message`.
 
 The payload is the body of a request to the coordinator. A row has no address and no credential: those are the
-relay's. A relay that does not know this scheme fails each attempt, and so leaves the row to a newer one.
+relay's.
 """
 
 from __future__ import annotations

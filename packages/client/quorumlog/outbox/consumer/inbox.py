@@ -1,9 +1,8 @@
 """Stores what a `Consumer` receives in its own outbox table, as messages to its own service.
 
 A row's URL names the consumer and its source. The row has none of the consumer's settings: the process that
-delivers it uses those that it has then. A relay of release 0.10.0 or earlier can therefore neither deliver
-nor reverse it. The rows that such a release has stored have HTTP URLs. A function gets those too. A
-consumer with a URL calls the stored ones, which alone tell the sources of one name apart.
+delivers it uses those that it has then. A stored row may have HTTP URLs instead. A function gets those
+too. A consumer with a URL calls the stored ones, which alone tell the sources of one name apart.
 
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates.
 

@@ -224,7 +224,7 @@ class Scanner:
     def _may_deliver(self, consumer: str, url: str) -> bool:
         if url.startswith(CONSUMER_SCHEME):
             return url == self._own_url
-        return consumer in ("", self._receiver.name) or url == UNREADABLE_URL  # 0.10.0 stored no source
+        return consumer in ("", self._receiver.name) or url == UNREADABLE_URL  # a row without a source
 
 
 def _candidate(row: _Row, url: str) -> Candidate:
