@@ -17,6 +17,8 @@ from typing import Any
 
 import aiohttp
 
+from kvstore.client import Client
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from tests.support.cluster.cluster import LocalCluster, run, wait_until
 from tests.support.ports import free_port
 
@@ -36,12 +38,15 @@ class Nodes(LocalCluster):
     """Archived transactions must outlast the tests."""
 
     def __init__(self, directory: Path, *, size: int = 1, has_coordinator: bool = False) -> None:
-        self.url = f"http://127.0.0.1:{free_port()}" if has_coordinator else ""
+        self.urls = [f"http://127.0.0.1:{free_port()}" for _ in range(size) if has_coordinator]
         flags = ["--log-segment-bytes", "65536"]  # segments are preallocated
         if has_coordinator:
-            flags += ["--listen-coordinator-urls", self.url, "--participant-allow", "127.0.0.1"]
-            flags += self.RETENTION_FLAGS
+            flags += ["--participant-allow", "127.0.0.1", *self.RETENTION_FLAGS]
         super().__init__(directory, size=size, extra_args=flags, token="compatibility")
+
+    @property
+    def url(self) -> str:
+        return self.urls[0]
 
     def make_member(self, *, joins: bool = False) -> int:
         index = super().make_member(joins=joins)
@@ -51,21 +56,46 @@ class Nodes(LocalCluster):
         return index
 
     def command(self, index: int, **changed: str) -> list[str]:
-        return [*QUORUMLOG, *super().command(index, **changed)[1:]]
+        own = {"listen_coordinator_urls": self.urls[index]} if self.urls else {}
+        return [*QUORUMLOG, *super().command(index, **own, **changed)[1:]]
 
-    async def serve(self) -> None:
-        """Start all members, and return when they serve."""
+    def client(self) -> Client:
+        return Client([self.endpoints[index] for index in self.running()], timeout_s=60)
 
-        async def coordinates() -> bool:
-            with suppress(aiohttp.ClientConnectionError):
-                async with aiohttp.request("GET", f"{self.url}/v1/status") as response:
-                    return response.ok
+    async def serve(self, *indices: int, **flags: str) -> None:
+        """Start these members, or all, and return when they serve."""
+
+        async def coordinate() -> bool:
+            with suppress(aiohttp.ClientError):
+                for index in self.running():
+                    async with aiohttp.request("GET", f"{self.urls[index]}/v1/status") as response:
+                        response.raise_for_status()
+                return True
             return False
 
-        self.start()
-        await self.wait_healthy()
-        if self.url:
-            await wait_until(coordinates, "the coordinator listens")
+        self.start(*indices, **flags)
+        await self.wait_healthy(indices or None)
+        if self.urls:
+            await wait_until(coordinate, "the coordinators listen")
+
+    async def wait_for_features(self) -> None:
+        """Return when the cluster has switched to sessions and the newest storage format."""
+
+        async def has_them() -> bool:
+            async with self.client() as client:
+                statuses = [await client.status(endpoint) for endpoint in client.endpoints]
+                formats = {status.storage_format for status in statuses}
+                return formats == {FORMAT_WITH_VALUE_FILES} and await client.sessions_enabled()
+
+        await wait_until(has_them, "all features are switched on", poll_s=0.2)
+
+    async def restore(self, backup: Path) -> None:
+        [member] = self.members
+        await quorumlog(
+            *("snapshot", "restore", str(backup), "--data-dir", str(member.data_dir)),
+            *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
+            *("--initial-cluster-token", self.token),
+        )
 
     async def shut_down(self) -> None:
         for index in self.running():

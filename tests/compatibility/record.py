@@ -1,7 +1,7 @@
 """Records the surface and the stored data of this checkout, as those of a release.
 
-Run it on the commit of the release. It writes tests/compatibility/data/VERSION, raises the version of both
-distributions, and prints the row for the table in tests/support/releases.py.
+Run it on the commit of the release. It writes tests/compatibility/data/VERSION, replaces the record of the
+manual, raises the version, and prints the row for the table in tests/support/releases.py.
 """
 
 from __future__ import annotations
@@ -17,12 +17,9 @@ from pathlib import Path
 from coordinator.storage import encoding
 from kvstore.mvcc import keys
 from raft.storage import record
-from tests.compatibility import DATA, archives
+from tests.compatibility import DATA, archives, surface
 from tests.compatibility.nodes import fixed_ports
 from tests.compatibility.scenarios import SCENARIOS, Scenario
-from tests.compatibility.surface import PARTS
-from tests.compatibility.surface.facts import recorded
-from tests.compatibility.surface.public import manual, public_facts
 from tests.compatibility.versions import PROJECTS, begin_next_version, version_of
 from tests.support import ROOT
 from tests.support.releases import RELEASES, Formats
@@ -34,16 +31,6 @@ def current_formats() -> Formats:
         return max(value for value in values if isinstance(value, int))
 
     return Formats(newest(record, "FORMAT"), newest(keys, "FORMAT"), encoding.VERSION)
-
-
-def record_surface(data: Path) -> None:
-    for part, describe in PARTS.items():
-        earlier = {fact for release in RELEASES for fact in recorded(release, part)}
-        facts = sorted(set(describe()) - earlier)
-        if part == "names":
-            facts = public_facts(facts, earlier, manual())
-        (data / f"{part}.txt").write_text("".join(f"{fact}\n" for fact in facts), "utf-8")
-        print(f"{part}: {len(facts)} new facts", flush=True)
 
 
 async def record_data(data: Path, scenarios: Iterable[Scenario]) -> None:
@@ -67,9 +54,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"{version} is not a new release. Set the version in {' and '.join(PROJECTS)} first")
     commit = current_commit()
     with tempfile.TemporaryDirectory() as directory:
-        record_surface(Path(directory))
-        asyncio.run(record_data(Path(directory), SCENARIOS))
+        asyncio.run(record_data(Path(directory), (each for each in SCENARIOS if each.create)))
         shutil.copytree(directory, DATA / str(version), dirs_exist_ok=True)
+    surface.RECORD.write_text("".join(f"{fact}\n" for fact in surface.public()), "utf-8")
     print(f"The version is now {begin_next_version(ROOT, version)}.")
     print("Add this row to RELEASES in tests/support/releases.py:")
     print(f'    Release("{version}", "{commit}", {current_formats()}),')

@@ -8,21 +8,26 @@ from pathlib import Path
 
 import pytest
 
+import raft
+from coordinator import cron
 from kvstore.client import Client, RequestRefused
 from quorumlog_cli.main import main
 from tests.compatibility import DATA
 from tests.compatibility.archives import like
-from tests.compatibility.nodes import PARTICIPANT_PORT, Nodes, quorumlog
+from tests.compatibility.nodes import PARTICIPANT_PORT, Nodes
 from tests.compatibility.scenarios import (
     BANK,
     CHECKED,
     DEPOT,
     FINGERPRINTS,
     GRPC_STEPS,
+    INTEGER_KEY,
+    JSON_MACHINE,
     LENDING,
     PACKED,
     REDELIVERIES,
     SCENARIOS,
+    SCHEDULES,
     SESSIONS,
     SHOP,
     STORE,
@@ -44,7 +49,7 @@ from tests.compatibility.scenarios import (
 from tests.compatibility.scenarios.services import run_service
 from tests.support.cluster.cluster import wait_until
 from tests.support.coordinator.over_grpc import Recorder
-from tests.support.releases import RELEASES, Release
+from tests.support.releases import PREVIOUS, RELEASES, Release
 from tests.support.users import APP
 
 
@@ -62,7 +67,7 @@ def test_everything_recorded_is_tested() -> None:
     assert {path.name for path in DATA.iterdir()} == {release.version for release in RELEASES}
 
 
-@pytest.mark.parametrize(("scenario", "release"), recordings(*SCENARIOS))
+@pytest.mark.parametrize(("scenario", "release"), recordings(*(each for each in SCENARIOS if each.create)))
 def test_the_log_is_valid(scenario: Scenario, release: Release, tmp_path: Path) -> None:
     scenario.unpack(release, tmp_path)
     assert main(["wal", "verify", str(tmp_path / "n1")]) == 0
@@ -93,18 +98,9 @@ async def test_a_cluster_resumes(release: Release, tmp_path: Path) -> None:
 async def test_a_backup_is_restored(release: Release, tmp_path: Path) -> None:
     expected = STORE.unpack(release, tmp_path)
     with Nodes(tmp_path / "restored") as nodes:
-        await restore(nodes, tmp_path / store.BACKUP)
+        await nodes.restore(tmp_path / store.BACKUP)
         await nodes.serve()
         await verify_keys(nodes, expected)
-
-
-async def restore(nodes: Nodes, backup: Path) -> None:
-    [member] = nodes.members
-    await quorumlog(
-        *("snapshot", "restore", str(backup), "--data-dir", str(member.data_dir)),
-        *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
-        *("--initial-cluster-token", nodes.token),
-    )
 
 
 async def serve_with_authentication(nodes: Nodes) -> None:
@@ -145,17 +141,27 @@ async def test_transactions_end(release: Release, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_ports")
-@pytest.mark.parametrize("library", ["current", "released"])
 @pytest.mark.parametrize(("scenario", "release"), recordings(SHOP, BANK, DEPOT))
-async def test_a_service_finishes_its_work(
-    scenario: Scenario, release: Release, library: str, tmp_path: Path
-) -> None:
-    """The node is upgraded. The service is upgraded too, or keeps the library of its release."""
+async def test_a_service_finishes_its_work(scenario: Scenario, release: Release, tmp_path: Path) -> None:
     scenario.unpack(release, tmp_path)
-    source = tmp_path / "source" if library == "released" else None
-    if source:
-        release.unpack(source)
-    await run_service(scenario.name, "finish", tmp_path, source)
+    await run_service(scenario.name, "finish", tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize("scenario", [SHOP, BANK, DEPOT], ids=lambda scenario: scenario.name)
+async def test_a_service_finishes_with_the_previous_library(scenario: Scenario, tmp_path: Path) -> None:
+    scenario.unpack(PREVIOUS, tmp_path)
+    PREVIOUS.unpack(tmp_path / "library")
+    await run_service(scenario.name, "finish", tmp_path, tmp_path / "library")
+
+
+@pytest.mark.parametrize("release", SCHEDULES.releases, ids=str)
+def test_schedules_are_due_at_the_same_times(release: Release, tmp_path: Path) -> None:
+    """The times are near changes of the clocks, and in the past, so that no new rule of a zone moves them."""
+    for line, zone, at, *expected in SCHEDULES.unpack(release, tmp_path):
+        times = cron.parse(line, zone)
+        assert [times.until(at), times.after(at)] == expected, (line, zone, at)
 
 
 @pytest.mark.slow
@@ -197,7 +203,7 @@ async def test_large_values_keep_their_history(release: Release, source: str, tm
             shutil.rmtree(member.data_dir / "state")
         elif source == "backup":
             shutil.rmtree(member.data_dir)
-            await restore(nodes, tmp_path / store.BACKUP)
+            await nodes.restore(tmp_path / store.BACKUP)
         await nodes.serve()
         assert await values.history(nodes, expected["compacted"]) == expected
         if source != "backup":
@@ -211,6 +217,26 @@ async def test_large_values_keep_their_history(release: Release, source: str, tm
 async def test_a_json_machine_has_the_same_state_and_digest(release: Release, tmp_path: Path) -> None:
     expected = LENDING.unpack(release, tmp_path)
     assert await embedded.run_program("finish", tmp_path) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_ports")
+@pytest.mark.parametrize(("scenario", "release"), recordings(JSON_MACHINE, INTEGER_KEY))
+async def test_a_json_machine_without_a_version_opens(
+    scenario: Scenario, release: Release, tmp_path: Path
+) -> None:
+    def apply(state: dict, command: list) -> None:
+        state[command[0]] = command[1]
+
+    expected = dict(scenario.unpack(release, tmp_path))
+    for start in ("first", "second"):
+        machine = raft.JsonMachine(apply, {"initial": 0})
+        node = await raft.Node.start(raft.NodeConfig(data_dir=str(tmp_path / "n1")), machine)
+        await node.propose([start, 1], timeout_s=60)
+        await node.stop()
+        await node.wait_stopped()
+        expected[start] = 1
+        assert machine.state == expected
 
 
 @pytest.mark.slow

@@ -1,34 +1,25 @@
-"""The Python names, the gRPC API and the flags of each release still exist."""
+"""The Python names, the gRPC API and the flags of the previous release's manual still exist."""
 
 from __future__ import annotations
 
 import argparse
-from functools import cache
 from pathlib import Path
 
 import pytest
 
 import ngrpc
-from tests.compatibility import record
-from tests.compatibility.surface import PARTS
-from tests.compatibility.surface.facts import broken, recorded
+from tests.compatibility import changelog, surface
+from tests.compatibility.surface import manual
+from tests.compatibility.surface.facts import broken, code_words
 from tests.compatibility.surface.flags import describe_parser
-from tests.support.releases import RELEASES, Release
 
 
-@cache
-def current(part: str) -> set[str]:
-    return set(PARTS[part]())
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=str)
-@pytest.mark.parametrize("part", PARTS)
-def test_nothing_is_broken(part: str, release: Release) -> None:
-    facts = recorded(release, part)
+def test_nothing_is_removed_unless_the_changelog_names_it() -> None:
+    facts = surface.RECORD.read_text("utf-8").splitlines()
     if ngrpc.WHY_GRPCIO:  # without the compiled module, most of these names are grpcio's own classes
         facts = [fact for fact in facts if not fact.startswith("ngrpc.")]
-    faults = list(broken(facts, current(part)))
-    assert not faults, "\n".join(faults)
+    faults = sorted({*broken(facts, surface.current(), code_words(changelog.unreleased()))})
+    assert facts and not faults, "\n".join(faults)
 
 
 @pytest.mark.parametrize(
@@ -55,26 +46,42 @@ def test_which_changes_are_compatible(old: str, new: str, is_compatible: bool) -
 
 
 @pytest.mark.parametrize(
-    ("fact", "is_recorded"),
+    ("old", "is_excused"),
     [
-        ("raft.Shown", True),
-        ("raft.Shown.quoted(self, a)", True),
-        ("raft.Node.quoted", True),
-        ("raft.Node.stop(self, *, hard=..., more=...)", True),
-        ("raft.Hidden is caught as Shown", False),
-        ("raft.Hidden.quoted", False),
-        ("raft.Shown.prose", False),
-        ("raft.Node.quote", False),
+        ("m.Gone.method(self)", True),
+        ("m.Kept.gone", True),
+        ("m.Kept.f(a, *, gone=...)", True),
+        ("x put --force", True),
+        ("x get --old-flag VALUE", True),
+        ("m.Kept.prose", False),
+        ("m.Other.gone", False),
+        ("m.Kept.f(a, *, gone=..., other=...)", False),
+        ("m.Kept.LIMIT = 2", False),
+        ("x get --old", False),
+        ("x get put", False),
     ],
 )
-def test_a_new_name_is_recorded_only_if_the_manual_has_it(
-    fact: str, is_recorded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(record, "manual", lambda: ["```python\nShown()\n```\nprose `x.quoted()` prose `y`"])
-    monkeypatch.setattr(record, "PARTS", {"names": lambda: [fact], "flags": lambda: ["x --new"]})
-    record.record_surface(tmp_path)
-    assert (tmp_path / "names.txt").read_text("utf-8").splitlines() == [fact] * is_recorded
-    assert (tmp_path / "flags.txt").read_text("utf-8") == "x --new\n"
+def test_which_removals_the_changelog_excuses(old: str, is_excused: bool) -> None:
+    announced = code_words("`Gone`, `Kept.gone`, `LIMIT`, `x put` and `x get --old-flag` are prose no more.")
+    current = {"m.Kept.f(a)", "m.Kept.LIMIT = 1", "x get"}
+    assert (not list(broken([old], current, announced))) == is_excused
+
+
+def test_only_what_the_manual_shows_is_recorded(tmp_path: Path) -> None:
+    pages = {
+        "README.md": "```python\nShown(a=1)\n```",
+        "ngrpc/README.md": "",
+        "docs/upgrading.md": "`Former`",
+    }
+    for name, text in (pages | {"docs/page.md": "prose `x.quoted()` prose `x --new-flag`"}).items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    words = manual.words(tmp_path)
+    shown = ["raft.Shown", "raft.Shown.quoted(self, b=..., *, a=..., c)"]
+    hidden = ["raft.Former", "raft.Hidden.quoted", "raft.Shown.prose", "raft.Shown is caught as Hidden"]
+    assert [*manual.shown_names(shown + hidden, words)] == shown
+    assert [*manual.shown_names(["raft.Shown(*, a=..., hidden=...)"], words)] == ["raft.Shown(*, a=...)"]
+    assert [*manual.shown_flags(["x --new-flag VALUE", "x --new"], words)] == ["x --new-flag VALUE"]
 
 
 def test_how_a_command_is_described() -> None:

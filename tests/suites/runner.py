@@ -23,7 +23,7 @@ from tests.suites.results import Attempt, Results
 from tests.suites.table import SUITES, Suite
 from tests.support.builds import built
 from tests.support.cluster import netns
-from tests.support.releases import RELEASES
+from tests.support.releases import PREVIOUS
 from tools.release import ReleaseError
 
 RESULTS: Final = Path(".test-results")
@@ -54,7 +54,7 @@ def worker_options(suite: Suite) -> list[str]:
         return [f"-n{suite.workers}", f"--dist={suite.distribution}"]
     if not netns.missing():
         with suppress(ReleaseError):  # the tests that need this release will report it
-            built(RELEASES[-1].commit)  # pip has no network in a namespace
+            built(PREVIOUS.commit)  # pip has no network in a namespace
             python = netns.inside(["sh", "-c", 'ip link set lo up && exec "$0" "$@"', sys.executable])
             return [
                 f"--tx={suite.workers}*popen//python={shlex.join(python)}",

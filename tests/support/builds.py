@@ -1,4 +1,4 @@
-"""Builds earlier releases with their compiled modules, as users have them, and caches the builds."""
+"""Builds a release with its compiled modules, as users have it, and caches the build."""
 
 from __future__ import annotations
 

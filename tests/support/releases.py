@@ -1,4 +1,4 @@
-"""The table of releases, and their sources from the history of the project."""
+"""The table of releases, and the code of the previous one from the history of the project."""
 
 from __future__ import annotations
 
@@ -34,27 +34,12 @@ class Release(NamedTuple):
         return self.version
 
     def unpack(self, directory: Path) -> None:
-        """Write its Python packages into a directory. Skips the test if the history is missing.
-
-        The latest release comes with its compiled modules. The others run without them, on grpcio.
-        """
-        self._extract(directory, self.commit, ":!tests", ":!docs", ":!bench", ":!packages")
-        if not (directory / "quorumlog").exists():  # since 0.4.0
-            self.unpack_library(directory)
-        if self == RELEASES[-1]:
-            shutil.copytree(built(self.commit), directory, dirs_exist_ok=True)
-
-    def unpack_library(self, directory: Path) -> None:
-        """Write only the client library into a directory. It is a package of its own since 0.4.0."""
-        self._extract(directory, f"{self.commit}:packages/client", "quorumlog")
-
-    @staticmethod
-    def _extract(directory: Path, tree: str, *paths: str) -> None:
-        archive = subprocess.run(["git", "-C", ROOT, "archive", tree, *paths], capture_output=True)
-        if archive.returncode:
+        """Write its packages, with their compiled modules, into a directory. Skips the test if the history
+        is missing."""
+        assert self == PREVIOUS, "the tests run no older release; use its recorded data"
+        if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", self.commit], capture_output=True).returncode:
             pytest.skip("the history of the project is not here")
-        directory.mkdir(exist_ok=True)
-        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+        shutil.copytree(built(self.commit), directory, dirs_exist_ok=True)
 
 
 RELEASES = (
@@ -78,11 +63,8 @@ def since(version: str) -> tuple[Release, ...]:
     return tuple(each for each in RELEASES if Version(each.version) >= Version(version))
 
 
-FIRST = RELEASES[0]
-BEFORE_JOURNALS = since("0.3.0")[0]
-"""The last release whose workflows have no journal."""
-BEFORE_CALLS = since("0.4.0")[0]
-"""The last release whose journals have no calls between workflows."""
+PREVIOUS = RELEASES[-1]
+"""The only release whose code the tests run. Of older ones, they have recorded data."""
 
 
 def python_arguments(source: Path, module: str) -> list[str]:

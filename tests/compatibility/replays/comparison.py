@@ -11,8 +11,6 @@ import hashlib
 import re
 from typing import NamedTuple
 
-CHECKOUT = "checkout"
-
 
 class Output(NamedTuple):
     printed: str
@@ -27,13 +25,6 @@ class Output(NamedTuple):
 class Verdict(NamedTuple):
     passes: bool
     text: str
-
-
-def changes_between(changelog: str, old: str, new: str) -> list[str]:
-    """Return the entries of the versions after `old`, up to and including `new`. Each is on one line."""
-    starts = {heading[1]: heading.start() for heading in re.finditer(r"(?m)^## (\S+)", changelog)}
-    sections = changelog[0 if new == CHECKOUT else starts[new] : starts[old]]
-    return [" ".join(entry.split()) for entry in re.findall(r"(?m)^- (?!<!--)(.+(?:\n  .+)*)", sections)]
 
 
 def judge(name: str, old: Output, new: Output, changes: list[str]) -> Verdict:

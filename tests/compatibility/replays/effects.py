@@ -10,23 +10,23 @@ from tests.compatibility.nodes import output_of
 from tests.support.releases import python_arguments
 
 WORKER = "tests.compatibility.replays.worker"
-PROCESSES = {
-    "begin": {"original": ("suspension", "restart", "deploy"), "deployed": ("revert",)},
+PHASES = {
+    "suspend": {"original": ("suspension",)},
+    "begin": {"original": ("restart", "deploy"), "deployed": ("revert",)},
     "finish": {"original": ("restart", "revert"), "deployed": ("deploy",)},
 }
-"""The scenarios of each phase and version of the code. In `revert`, a deploy is rolled back."""
+"""The scenarios of each phase and version of the code. In `revert`, a deploy is rolled back. The phase
+`suspend` both begins and finishes its workflows."""
 
 
-async def effects(url: str, directory: Path, **libraries: Path) -> dict[str, str]:
-    """Return the effects and the outcome of each case. `libraries` has those of a release, by phase."""
-    for phase, versions in PROCESSES.items():
-        python = python_arguments(libraries[phase], WORKER) if phase in libraries else ["-m", WORKER]
-        command = f"PHASE={phase}", sys.executable, *python, url, str(directory)
+async def effects(url: str, directory: Path, *phases: str, library: Path | None = None) -> dict[str, str]:
+    """Run these phases, or all, and return the effects and the outcome of each case. `library` has the
+    packages of a release."""
+    python = python_arguments(library, WORKER) if library else ["-m", WORKER]
+    for phase in phases or PHASES:
+        variable = f"PHASE={'finish' if phase == 'finish' else 'begin'}"
+        command = variable, sys.executable, *python, url, str(directory)
         await asyncio.gather(
-            *(output_of("env", f"CODE={code}", *command, *scenarios) for code, scenarios in versions.items())
+            *(output_of("env", f"CODE={code}", *command, *each) for code, each in PHASES[phase].items())
         )
-    return read_effects(directory)
-
-
-def read_effects(directory: Path) -> dict[str, str]:
     return {file.name: ", ".join(sorted(file.read_text().splitlines())) for file in directory.glob("*.*.*")}

@@ -1,4 +1,4 @@
-"""Workflows as users write them, including common mistakes. They use only what release 0.4.0 offered.
+"""Workflows as users write them, including common mistakes. Their journals are archived: change none.
 
 Each calls `shop.pause`, where it is suspended or loses its worker, and then goes on or is cancelled.
 """

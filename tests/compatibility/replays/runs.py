@@ -67,7 +67,7 @@ class Member(Nodes):
 
     async def _replay(self, directory: Path) -> Output:
         try:
-            found = await effects(self.url, directory, begin=self._packages, finish=self._packages)
+            found = await effects(self.url, directory, library=self._packages)
         except AssertionError as error:
             (directory / "stderr").write_text(str(error))
             return Output("", "a worker has failed")

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.replays.comparison import CHECKOUT, Output, changes_between, judge
+from tests.compatibility import changelog
+from tests.compatibility.replays.comparison import Output, judge
 from tests.compatibility.replays.runs import APPLICATIONS, Member
 from tests.support import ROOT
 from tests.support.cluster.cluster import HANG_S
+from tests.support.releases import PREVIOUS
 
 ONCE, TWICE = Output("charge\n"), Output("charge\ncharge\n")
 
@@ -38,12 +40,11 @@ def test_only_the_older_version_may_fail(broken: Output) -> None:
     assert judge("pay", broken, ONCE, [f"It works again. {marker_of(broken, ONCE)}"]).passes
 
 
-@pytest.mark.parametrize("top", ["[Unreleased]", "0.3.0"])
-def test_only_entries_between_the_versions_count(top: str) -> None:
-    changelog = f"## {top}\n- c\n  d\n- <!-- alone -->\n\n<!-- outside -->\n## 0.2.0\n- b\n## 0.1.0\n- a\n"
-    assert changes_between(changelog, "0.2.0", CHECKOUT) == ["c d"]
-    assert changes_between(changelog, "0.1.0", CHECKOUT) == ["c d", "b"]
-    assert changes_between(changelog, "0.1.0", "0.2.0") == ["b"]
+@pytest.mark.parametrize("top", ["[Unreleased]", "7.0.0"])
+def test_only_entries_after_the_previous_release_count(top: str, tmp_path: Path) -> None:
+    text = f"## {top}\n- c\n  d\n- <!-- alone -->\n\n<!-- outside -->\n## {PREVIOUS} - today\n- b\n"
+    (tmp_path / "CHANGELOG.md").write_text(text)
+    assert changelog.entries(changelog.unreleased(tmp_path)) == ["c d"]
 
 
 @pytest.mark.parametrize(

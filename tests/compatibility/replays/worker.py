@@ -100,7 +100,9 @@ async def serve(session, scenario):
         await run.event("never")
 
     gids = [f"{service}.{name}.{end}" for name in PROGRAMS for end in ("go", "cancel")]
-    gids.remove(f"{service}.child_with_a_random_id.cancel")  # earlier releases never finish that rollback
+    gids.remove(f"{service}.child_with_a_random_id.cancel")  # no archive has this case
+    if os.environ["PHASE"] == "finish":  # an archive lacks the programs that were added later
+        gids = [gid for gid in gids if (PAUSED / Shop(gid).case).exists()]
     async with flows:
         if os.environ["PHASE"] == "begin":
             await asyncio.gather(*(begin(session, case, gid) for gid in gids))

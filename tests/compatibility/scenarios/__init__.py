@@ -13,6 +13,7 @@ from tests.compatibility.scenarios import (
     embedded,
     fingerprints,
     grpc_steps,
+    journals,
     packed,
     redeliveries,
     services,
@@ -27,7 +28,8 @@ from tests.support.releases import Release, since
 
 class Scenario(NamedTuple):
     name: str
-    create: Callable[[Path], Awaitable[Any]]
+    create: Callable[[Path], Awaitable[Any]] | None
+    """None for data of a form that the current code no longer writes."""
     releases: tuple[Release, ...]
     """The releases that have recorded it."""
 
@@ -53,6 +55,27 @@ FINGERPRINTS = Scenario("fingerprints", fingerprints.create, since("0.8.0"))
 CHECKED = Scenario("checked", checked.create, since("0.8.0"))
 REDELIVERIES = Scenario("redeliveries", redeliveries.create, since("0.9.0"))
 GRPC_STEPS = Scenario("grpc_steps", grpc_steps.create, since("0.10.0"))
+JOURNALS = Scenario("journals", journals.create, since("0.4.0"))
+
+
+def _once(name: str, version: str) -> Scenario:
+    return Scenario(name, None, since(version)[:1])
+
+
+SCHEDULES = _once("schedules", "0.3.0")
+"""No files, but cron expressions: each with a zone, a time, and when it is due until and after that."""
+DOCUMENTS = _once("documents", "0.5.0")
+"""A member in storage format 2, whose JSON documents fit its quota only because they are compressed."""
+JSON_MACHINE = _once("json_machine", "0.5.0")
+"""A member with a `JsonMachine` without a version. One of its commands has raised an exception."""
+INTEGER_KEY = _once("integer_key", "0.5.0")
+"""A member with a `JsonMachine` that has stopped, since its release could not store an integer key."""
+CONSUMER = _once("consumer", "0.10.0")
+"""The table of a consumer with a URL. Calls have hung or failed, before and after their effect."""
+CONSUMER_REVERSING = _once("consumer_reversing", "0.10.0")
+"""The same with a check-back and a reversal, which have not been answered."""
+CONSUMER_BATCH = _once("consumer_batch", "0.11.0")
+"""The table of a consumer with a function, which has committed a batch but not recorded its results."""
 
 SCENARIOS = (
     STORE,
@@ -69,4 +92,12 @@ SCENARIOS = (
     CHECKED,
     REDELIVERIES,
     GRPC_STEPS,
+    JOURNALS,
+    SCHEDULES,
+    DOCUMENTS,
+    JSON_MACHINE,
+    INTEGER_KEY,
+    CONSUMER,
+    CONSUMER_REVERSING,
+    CONSUMER_BATCH,
 )

@@ -12,7 +12,7 @@ from tests.support.users import APP, ROOT, etcdctl, require_login
 async def create(directory: Path) -> Any:
     with Nodes(directory) as nodes:
         await nodes.serve()
-        await nodes.ctl("storage", "upgrade")
+        await nodes.wait_for_features()
         require_login(nodes.endpoints[0], prefix="app/")
         await nodes.ctl("--user", APP, "put", "app/colour", "blue")
         etcdctl(nodes.endpoints[0], "role", "grant-permission", "app", "write", "other")

@@ -14,7 +14,7 @@ async def create(program: str, directory: Path) -> None:
 
 
 async def run_service(program: str, phase: str, directory: Path, library: Path | None = None) -> None:
-    """Run a phase of a service beside a node. `library` has the packages of an earlier release."""
+    """Run a phase of a service beside a node. `library` has the packages of a release."""
     module = f"tests.compatibility.programs.{program}"
     python = python_arguments(library, module) if library else ["-m", module]
     with Nodes(directory, has_coordinator=True) as nodes:

@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.client import Client
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.session_pb2 import SessionsOpenRequest, SessionsOpenResponse
 from quorumlog_cli.history.rpc import Rpc, raw
@@ -29,8 +28,7 @@ WRITES = [
 async def create(directory: Path) -> dict[str, Any]:
     with Nodes(directory) as nodes:
         await nodes.serve()
-        async with Client(nodes.endpoints) as client:
-            await client.sessions_enable()
+        await nodes.wait_for_features()
         async with Rpc(nodes.endpoints[0], timeout_s=60) as rpc:
             await asyncio.gather(*(_write_mixed(rpc, b"mixed/%d" % number) for number in range(20)))
             opened = await rpc.start(

@@ -25,8 +25,8 @@ def _value(seed: int, size_bytes: int) -> bytes:
 async def create(directory: Path) -> dict[str, Any]:
     with Nodes(directory) as nodes:
         await nodes.serve()
-        async with Client(nodes.endpoints, timeout_s=60) as client:
-            await client.storage_upgrade()
+        await nodes.wait_for_features()
+        async with nodes.client() as client:
             for seed in range(3):
                 for size_bytes in SIZES_BYTES:
                     written = await client.put(f"size/{size_bytes}", _value(seed, size_bytes))

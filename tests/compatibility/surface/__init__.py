@@ -1,17 +1,25 @@
-"""The public interfaces, each as a set of facts: lines of text that must remain true.
+"""The interfaces that the manual shows, as a set of facts: lines of text that must remain true.
 
-A release's file has only the facts that no earlier release had, and of new Python names only the
-public ones.
+previous.txt has those of the previous release. Recording a release replaces it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from pathlib import Path
 
-from tests.compatibility.surface import flags, names, protobuf
+from tests.compatibility.surface import flags, manual, names, protobuf
+from tests.support import ROOT
 
-PARTS: dict[str, Callable[[], Iterable[str]]] = {
-    "names": names.describe,
-    "grpc": protobuf.describe,
-    "flags": flags.describe,
-}
+RECORD = Path(__file__).with_name("previous.txt")
+
+
+def current() -> set[str]:
+    """Return the facts about the code, whether or not the manual shows them."""
+    return {*names.describe(), *flags.describe(), *protobuf.describe()}
+
+
+def public(root: Path = ROOT) -> list[str]:
+    """Return the facts that a release promises. The gRPC API is public as a whole."""
+    words = manual.words(root)
+    shown = *manual.shown_names(names.describe(), words), *manual.shown_flags(flags.describe(), words)
+    return sorted({*shown, *protobuf.describe()})

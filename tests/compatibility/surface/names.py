@@ -20,9 +20,6 @@ from typing import Any
 from tests.compatibility.surface import signatures
 
 MODULES: dict[str, tuple[str, ...] | None] = {
-    "coordinator.client": None,
-    "coordinator.client.participant": ("check_back", "participant"),
-    "kvstore": None,
     "kvstore.checking.history_file": ("HistoryWriter", "read_history", "save_history"),
     "kvstore.client": None,
     "ngrpc": None,
@@ -33,13 +30,15 @@ MODULES: dict[str, tuple[str, ...] | None] = {
     "quorumlog.testing": None,
     "quorumlog_cli.testing": None,
     "raft": None,
+    "raft.bootstrap": ("fault_tolerance", "former_members", "logged_owner", "survives_more", "zones_of"),
     "raft.testing": ("check",),
 }
-"""The public names of each module. None stands for its `__all__`."""
+"""The modules that the manual shows, and their names. None stands for the module's `__all__`."""
 
 INTERNAL = {
-    "Barrier": {"call_on", "record_loss", "rewrite", "was_committed_on"},
+    "Barrier": {"call_on", "record_loss", "refusal_after_restore", "rewrite", "was_committed_on"},
     "LocalNode": {"__init__", "direct"},
+    "ReceivedMessage": {"__init__"},
     "Run": {"__init__", "call", "listen"},
     "SyncRun": {"__init__"},
     "SyncWorkflow": {"__init__", "workflow"},

@@ -1,1 +1,1 @@
-"""Rolling upgrades: earlier releases, from the history of the project, run beside the current code."""
+"""Rolling upgrades: the previous release, built from the git history, runs beside the current code."""

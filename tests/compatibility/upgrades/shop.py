@@ -1,4 +1,4 @@
-"""A cluster for tests of upgrades: each node and each worker (`shop_worker.py`) has one of two releases."""
+"""A cluster for tests of upgrades: each node and worker (`shop_worker.py`) is of this release or the last."""
 
 from __future__ import annotations
 
@@ -12,15 +12,20 @@ from pathlib import Path
 from urllib.parse import unquote
 
 import aiohttp
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from coordinator.storage import encoding
 from kvstore.pb import rpc_pb2
+from quorumlog import Refused, aiohttp_participant, create_table
 from quorumlog_cli.history.rpc import Rpc
 from tests.support import ROOT
-from tests.support.cluster.cluster import wait_until
-from tests.support.cluster.coordinators import Coordinators
+from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
 from tests.support.coordinator.unpacked import unpacked
-from tests.support.releases import Release, python_arguments
+from tests.support.outbox_producer import connect_fast
+from tests.support.ports import free_port
+from tests.support.releases import PREVIOUS, python_arguments
 
 KINDS = ("plain", "refused", "event", "cancel", "parent", "limited")
 """The kinds of workflows that the workers start by default."""
@@ -28,6 +33,7 @@ _ROUTES = {"event": "send", "caller": "send", "cancel": "cancel"}
 """What ends the wait of each kind that waits."""
 _EFFECTS = {
     "refused": [["a", "b", "undo b", "undo a"]],
+    "refused_saga": [["a", "b", "undo b", "undo a"]],
     "regretful": [["a", "b", "undo child", "undo b", "undo a"]],
     "cancel": [["a", "b", "undo b", "undo a"], ["a", "undo a"], []],
 }
@@ -37,9 +43,11 @@ _EFFECTS = {
 class Shop(Coordinators):
     """Nodes that begin with the old release, their workers, and the database of these."""
 
-    def __init__(self, directory: Path, old_release: Release, kinds: Sequence[str] = KINDS) -> None:
+    def __init__(self, directory: Path, kinds: Sequence[str] = KINDS) -> None:
         super().__init__(directory)
+        self.store: LocalCluster = self
         self._kinds = kinds
+        self._participant_port = free_port()
         self.releases = ["old"] * len(self.members)
         self.workers = {}
         self.database = directory / "shop.db"
@@ -48,7 +56,7 @@ class Shop(Coordinators):
         for source in self._sources.values():
             source.mkdir()
             shutil.copy(ROOT / "tests" / "compatibility" / "upgrades" / "shop_worker.py", source)
-        old_release.unpack(self._sources["old"])
+        PREVIOUS.unpack(self._sources["old"])
         for statement in ("PRAGMA journal_mode = WAL", "CREATE TABLE effect (gid, name, release)"):
             self.query(statement)
         self.query("CREATE TABLE started (gid)")
@@ -62,9 +70,29 @@ class Shop(Coordinators):
             self.kill_worker(name)
         super().close()
 
+    def connect(self) -> sqlite3.Connection:
+        return connect_fast(self.database)
+
     def query(self, statement: str) -> list[tuple]:
-        with closing(sqlite3.connect(self.database, timeout=60)) as connection:
+        with closing(self.connect()) as connection:
             return connection.execute(statement).fetchall()
+
+    def participant(self) -> TestServer:
+        """Return the server for the steps of the workers' sagas."""
+
+        def route(path: str, prefix: str) -> web.RouteDef:
+            def add(cursor, step: list[str]) -> None:
+                gid, name = step
+                if name == "refuse":
+                    raise Refused("sold out")
+                cursor.execute("INSERT INTO effect VALUES (?, ?, 'participant')", (gid, prefix + name))
+
+            return web.post(path, aiohttp_participant(self.connect)(add))
+
+        create_table(self.connect)
+        app = web.Application()
+        app.add_routes([route("/do", ""), route("/undo", "undo ")])
+        return TestServer(app, port=self._participant_port)
 
     async def restart(self, index: int, release: str) -> None:
         await self.stop(index)
@@ -83,7 +111,8 @@ class Shop(Coordinators):
 
     def start_worker(self, name: str, release: str) -> None:
         program = python_arguments(self._sources[release], "shop_worker")
-        arguments = [",".join(reversed(self.urls)), str(self.database), name, release, *self._kinds]
+        urls = ",".join(reversed(self.urls)), f"http://127.0.0.1:{self._participant_port}"
+        arguments = [*urls, str(self.database), name, release, *self._kinds]
         self.workers[name] = self.spawn(
             [sys.executable, *program, *arguments], self.directory / f"{name}.log"
         )
@@ -123,7 +152,7 @@ class Shop(Coordinators):
         """Return the coordinator's records in a directory, by the rest of their keys."""
         prefix = f"quorumlog/tx/{directory}".encode()
         request = rpc_pb2.RangeRequest(key=prefix + b"/", range_end=prefix + b"0")
-        async with Rpc(self.members[0].endpoint, timeout_s=60) as rpc:
+        async with Rpc(self.store.endpoints[0], timeout_s=60) as rpc:
             items = (await rpc.range(request)).kvs
         values = unpacked({item.key.decode(): item.value for item in items})
         return {key[len(prefix) + 1 :]: value for key, value in sorted(values.items())}
@@ -140,8 +169,8 @@ class Shop(Coordinators):
     def stop_starting(self) -> None:
         Path(f"{self.database}.enough").touch()
 
-    async def verify(self, only: set[str] | None = None) -> dict[str, list[str]]:
-        """Let all workflows end, and check their effects. Return the releases that had those of each."""
+    async def verify(self, only: set[str] | None = None) -> None:
+        """Let all workflows and sagas end, and check their effects."""
         self.stop_starting()
 
         async def have_ended() -> bool:
@@ -149,12 +178,19 @@ class Shop(Coordinators):
             return not await self.unfinished()
 
         await wait_until(have_ended, "all workflows have ended", poll_s=0.5)
-        names, releases = defaultdict(list), defaultdict(list)
-        for gid, name, release in self.query("SELECT * FROM effect ORDER BY rowid"):
+        names = defaultdict(list)
+        for gid, name in self.query("SELECT gid, name FROM effect ORDER BY rowid"):
             names[gid].append(name)
-            releases[gid].append(release)
         for gid in only or {*names, *(gid for (gid,) in self.query("SELECT gid FROM started"))}:
             kind = gid.rpartition(".")[2]
             assert names[gid] in _EFFECTS.get(kind, [["a", "b", "c"]]), (gid, names[gid])
         assert only or any(gid.startswith("tick-") for gid in names)
-        return releases
+
+
+class ShopOnEtcd(Shop, CoordinatorsOnEtcd):
+    """The same with processes of `quorumlog coordinator`. Their etcd starts at once."""
+
+    def __init__(self, directory: Path, kinds: Sequence[str] = KINDS) -> None:
+        super().__init__(directory, kinds)
+        self.store = self.etcd
+        self.etcd.start()

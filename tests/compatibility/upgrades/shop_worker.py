@@ -1,23 +1,21 @@
-"""A worker for the library of any release: `shop_worker URLS DATABASE NAME RELEASE KIND...`.
+"""A worker for the library of either release: `shop_worker URLS PARTICIPANT DATABASE NAME RELEASE KIND...`.
 
-It starts workflows of these kinds until the file DATABASE.enough exists. Each effect is a row.
+It starts workflows and sagas of these kinds until the file DATABASE.enough exists. Each effect is a row.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import sqlite3
 import sys
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
-from quorumlog import Refused, Schedule, TransactionError, Workflows
+from quorumlog import Coordinator, Refused, Saga, Schedule, TransactionError, Workflows
 
-URLS, DATABASE, NAME, RELEASE, *KINDS = sys.argv[1:]
-can_suspend = "suspend_after_s" in inspect.signature(Workflows).parameters
-flows = Workflows("shop", URLS, **({"suspend_after_s": 1} if can_suspend else {}))
+URLS, PARTICIPANT, DATABASE, NAME, RELEASE, *KINDS = sys.argv[1:]
+flows = Workflows("shop", URLS, suspend_after_s=1)
 
 
 def connect() -> sqlite3.Connection:
@@ -78,6 +76,13 @@ async def limited(run, kind: str) -> None:
     await work(run, kind)
 
 
+def saga(gid: str, kind: str) -> Saga:
+    made = Saga(gid=gid, retry_interval_s=1)
+    for name in ("a", "b", "refuse" if kind == "refused_saga" else "c"):
+        made.step(f"{PARTICIPANT}/do", compensate=f"{PARTICIPANT}/undo", payload=[gid, name])
+    return made
+
+
 async def insist(method, *arguments) -> None:
     while True:
         try:
@@ -88,14 +93,17 @@ async def insist(method, *arguments) -> None:
 
 
 async def main() -> None:
-    async with flows:
+    async with flows, Coordinator(URLS) as coordinator:
         await insist(order.schedule, "tick", Schedule("@every 2s"), "plain")
         for number in count():
             if await asyncio.to_thread(Path(f"{DATABASE}.enough").exists):
                 break
             kind = KINDS[number % len(KINDS)]
             gid = f"{NAME}-{number}.{kind}"
-            await insist((limited if kind == "limited" else order).start, gid, kind)
+            if kind.endswith("saga"):
+                await insist(coordinator.submit, saga(gid, kind))
+            else:
+                await insist((limited if kind == "limited" else order).start, gid, kind)
             await asyncio.to_thread(note_start, gid)
             await asyncio.sleep(0.2)
         await insist(order.unschedule, "tick")

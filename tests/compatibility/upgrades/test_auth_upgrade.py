@@ -1,18 +1,15 @@
-"""Real members of 0.7.0 beside today's, with authentication, before and after `storage upgrade`."""
+"""A rolling upgrade and downgrade of a cluster with authentication."""
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from kvstore.client import Client, RequestRefused, Unavailable
-from tests.cli.helpers import quorumlog
 from tests.compatibility.upgrades.two_releases import TwoReleases
 from tests.support.cluster.cluster import wait_until
-from tests.support.releases import python_arguments, since
 
 pytestmark = pytest.mark.slow
 
@@ -61,11 +58,8 @@ class Cluster(TwoReleases):
                 assert (await root.get("counter")).version == self.writes
 
 
-async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Path) -> None:
-    since("0.7.0")[0].unpack(tmp_path / "old")
-    (metadata := tmp_path / "old" / "quorumlog.dist-info").mkdir()  # or it would report the installed version
-    (metadata / "METADATA").write_text("Name: quorumlog\nVersion: 0.7.0\n")
-    with Cluster(tmp_path / "cluster", python_arguments(tmp_path / "old", "quorumlog")) as cluster:
+async def test_both_releases_obey_the_same_permissions(tmp_path: Path) -> None:
+    with Cluster(tmp_path) as cluster:
         cluster.start()
         await cluster.wait_ready(0, 1, 2)
         async with Client(cluster.endpoints, timeout_s=60) as client:
@@ -73,33 +67,7 @@ async def test_an_upgrade_may_be_undone_until_the_operator_ends_it(tmp_path: Pat
             await client.auth.user_add("app", PASSWORD)
             await client.auth.user_grant_role("root", "root")
         await cluster.enable_auth()
-
-        await cluster.roll(0, 1, is_new=True)
-        command = "storage", "upgrade", "--timeout=60s", f"--user=root:{PASSWORD}"
-        done = await asyncio.to_thread(quorumlog, *command, endpoints=",".join(cluster.endpoints))
-        assert done.status == 0 and f"{cluster.endpoints[2]} runs release 0.7.0" in done.stderr
-        async with cluster.client(0) as root:
-            assert await root.storage_upgrade() == 5
-        await cluster.verify()
-        await cluster.roll(2, is_new=True)
-        async with cluster.client(0) as root:
-            await root.auth.disable()
-        await cluster.enable_auth()  # this ends no upgrade
-        await cluster.verify()
-        await cluster.roll(0, 1, 2, is_new=False)
-        await cluster.verify()
-
-        await cluster.roll(0, 1, 2, is_new=True)
-        async with cluster.client(0) as root:
-            await root.storage_upgrade()
-            await cluster.verify()
-            await cluster.stop(2)
-            await root.put("later")
-        cluster.is_new[2] = False
-        cluster.start(2)
-        assert await cluster.wait_exit(2) != 0
-        assert "a command of kind 15" in cluster.members[2].log_tail()
-        cluster.is_new[2] = True
-        cluster.start(2)
-        await cluster.wait_ready(2)
-        await cluster.verify()
+        for is_new in (True, False):
+            for indices in ((0,), (1, 2)):
+                await cluster.roll(*indices, is_new=is_new)
+                await cluster.verify()

@@ -1,4 +1,4 @@
-"""Members of the latest release and of this one catch up from each other, in the middle of a compaction."""
+"""Members of the previous release and of this one catch up from each other during a compaction."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support import ROOT
 from tests.support.cluster.cluster import LocalCluster, started
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.lagging_member import INSTALLED, SMALL_LOG, Filler, Output, verify_all
-from tests.support.releases import RELEASES, python_arguments
+from tests.support.releases import PREVIOUS, python_arguments
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +55,7 @@ class StallingSenders(LocalCluster):
 async def test_a_member_catches_up_in_the_middle_of_a_compaction(tmp_path, older):
     with StallingSenders(tmp_path / "cluster", election_ms=2000, extra_args=SMALL_LOG) as cluster:
         if older:
-            RELEASES[-1].unpack(tmp_path / "old")
+            PREVIOUS.unpack(tmp_path / "old")
             setattr(cluster, older, tmp_path / "old")
         outputs = [Output(member) for member in cluster.members]
         await started(cluster)

@@ -13,16 +13,13 @@ from kvstore.client import Client
 from tests.compatibility.upgrades.two_releases import TwoReleases
 from tests.support.cluster.cluster import wait_until
 from tests.support.ports import free_port
-from tests.support.releases import RELEASES, python_arguments, since
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("is_copy_new", [True, False])
-@pytest.mark.parametrize("release", [RELEASES[1], *since("0.6.0")], ids=str)
-async def test_the_copy_is_told_and_the_members_stay(tmp_path: Path, release, is_copy_new: bool) -> None:
-    release.unpack(tmp_path / "old")
-    with TwoReleases(tmp_path / "cluster", python_arguments(tmp_path / "old", "quorumlog")) as cluster:
+async def test_the_copy_is_told_and_the_members_stay(tmp_path: Path, is_copy_new: bool) -> None:
+    with TwoReleases(tmp_path / "cluster") as cluster:
         cluster.start()
         await cluster.wait_ready(0, 1, 2)
         await cluster.stop(0)

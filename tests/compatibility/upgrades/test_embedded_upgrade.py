@@ -1,4 +1,4 @@
-"""A program with a JsonMachine, beside members of earlier releases and on their directories."""
+"""A program with a JsonMachine, beside members of the previous release and on their directories."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 import raft
 from tests.support.ports import free_ports
-from tests.support.releases import Release, since
+from tests.support.releases import PREVIOUS
 
 pytestmark = pytest.mark.slow
 
@@ -59,11 +59,11 @@ def apply(state: dict, command: list) -> int:
 
 @asynccontextmanager
 async def released_member(
-    release: Release, root: Path, *addresses: str, node_id: int = 1
+    root: Path, *addresses: str, node_id: int = 1
 ) -> AsyncIterator[Callable[..., Awaitable[object]]]:
-    """Yield a function that calls a method of a node of this release."""
+    """Yield a function that calls a method of a node of the previous release."""
     if not (root / "source").exists():
-        release.unpack(root / "source")
+        PREVIOUS.unpack(root / "source")
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-c",
@@ -86,11 +86,9 @@ async def released_member(
         await process.wait()
 
 
-@pytest.mark.parametrize("release", since("0.5.0"), ids=str)
-async def test_new_members_join_an_old_one_which_is_then_upgraded(tmp_path: Path, release: Release) -> None:
+async def test_new_members_join_an_old_one_which_is_then_upgraded(tmp_path: Path) -> None:
     first, second, third = (f"127.0.0.1:{port}" for port in free_ports(3))
-    # The old program has no version. Release 0.5.0 ignores those of commands.
-    versions = {"version": 1, "command_version": lambda _: int(release.version == "0.5.0")}
+    versions = {"version": 1, "command_version": lambda _: 0}  # the old program has no version
     async with AsyncExitStack() as stack:
 
         async def join(name: str, address: str) -> raft.Node:
@@ -99,7 +97,7 @@ async def test_new_members_join_an_old_one_which_is_then_upgraded(tmp_path: Path
             stack.push_async_callback(node.stop)
             return node
 
-        async with released_member(release, tmp_path, first) as call:
+        async with released_member(tmp_path, first) as call:
             assert await call("propose", [], timeout_s=60) == "IndexError"
             assert await call("add_member", 2, [f"http://{second}"], is_learner=True, timeout_s=60) is None
             node = await join("2", second)
@@ -112,12 +110,12 @@ async def test_new_members_join_an_old_one_which_is_then_upgraded(tmp_path: Path
         assert await upgraded.propose(["upgraded", 1], timeout_s=60) == 4
         assert not upgraded.status().mismatched and not node.status().mismatched
         await upgraded.stop()
-        async with released_member(release, tmp_path, first) as call:
+        async with released_member(tmp_path, first) as call:
             assert await call("read_barrier") == "FormatTooNew"
 
 
 async def test_refused_commands_are_rolled_back_once_the_last_member_is_upgraded(tmp_path: Path) -> None:
-    release, addresses = since("0.12.0")[0], [f"127.0.0.1:{port}" for port in free_ports(3)]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     nodes, machines, kept = {}, {}, {"initial": 0}
     async with AsyncExitStack() as stack:
 
@@ -137,9 +135,9 @@ async def test_refused_commands_are_rolled_back_once_the_last_member_is_upgraded
                 await node.read_barrier(timeout_s=60)
                 assert machines[other].state == kept
 
-        async with released_member(release, tmp_path, *addresses, node_id=3) as call:
-            async with released_member(release, tmp_path, *addresses, node_id=1):
-                async with released_member(release, tmp_path, *addresses, node_id=2):
+        async with released_member(tmp_path, *addresses, node_id=3) as call:
+            async with released_member(tmp_path, *addresses, node_id=1):
+                async with released_member(tmp_path, *addresses, node_id=2):
                     assert await call("propose", ["all old", "refuse"], timeout_s=60) == "Refused"
                 kept["all old"] = "refuse"
                 await upgrade(2)
@@ -151,29 +149,16 @@ async def test_refused_commands_are_rolled_back_once_the_last_member_is_upgraded
         await nodes[1].stop()
         await upgrade(1)
         await refuse(1, "the old one is down")
-        async with released_member(release, tmp_path, *addresses, node_id=3) as call:
+        async with released_member(tmp_path, *addresses, node_id=3) as call:
             assert await call("read_barrier", timeout_s=60) == kept
         await upgrade(3)
         await refuse(3, "all new", is_kept=False)
         await nodes.pop(3).stop()
         (tmp_path / "3/state/state.json").unlink()
-        async with released_member(release, tmp_path, *addresses, node_id=3) as call:
+        async with released_member(tmp_path, *addresses, node_id=3) as call:
             assert await call("read_barrier", timeout_s=60) == "UpgradeRequired"
         await upgrade(3)
         await refuse(2, "again", is_kept=False)
     replayed = raft.JsonMachine(apply, {"initial": 0})
     raft.replay_log(raft.inspect_directory(str(tmp_path / "1")), replayed)
     assert replayed.state == kept
-
-
-async def test_a_directory_that_an_integer_key_has_stopped_opens(tmp_path: Path) -> None:
-    async with released_member(since("0.5.0")[0], tmp_path, f"127.0.0.1:{free_ports(1)[0]}") as call:
-        assert await call("propose", [7, "x" * 100], timeout_s=60) == 2
-        assert await call("wait_stopped") == "StateMachineError"
-    for _ in range(2):
-        machine = raft.JsonMachine(apply, {"initial": 0})
-        node = await raft.Node.start(raft.NodeConfig(data_dir=str(tmp_path / "1")), machine)
-        await node.read_barrier(timeout_s=60)
-        await node.stop()
-        await node.wait_stopped()
-        assert list(machine.state) == ["initial", 7]

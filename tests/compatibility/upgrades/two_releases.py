@@ -1,21 +1,25 @@
-"""A cluster whose members each run either an earlier release or this one."""
+"""A cluster whose members each run either the previous release or this one."""
 
 from __future__ import annotations
 
 import sys
 
 from tests.support.cluster.cluster import LocalCluster, wait_until
+from tests.support.releases import PREVIOUS, python_arguments
 
 
 class TwoReleases(LocalCluster):
-    def __init__(self, directory, old, **options) -> None:
+    """`old` and `new` are the arguments with which Python runs each release. All members begin as old."""
+
+    def __init__(self, directory, **options) -> None:
         super().__init__(directory, heartbeat_ms=50, election_ms=500, **options)
-        self.old, self.is_new = old, [False] * len(self.members)
+        PREVIOUS.unpack(directory / "old")
+        self.old, self.new = python_arguments(directory / "old", "quorumlog"), ["-m", "quorumlog"]
+        self.is_new = [False] * len(self.members)
 
     def command(self, index: int, **changed: str) -> list[str]:
-        program = ["-m", "quorumlog"] if self.is_new[index] else self.old
-        # The flag is left over from an earlier upgrade.
-        return [sys.executable, *program, *super().command(index, **changed)[1:], "--upgrade-finished"]
+        program = self.new if self.is_new[index] else self.old
+        return [sys.executable, *program, *super().command(index, **changed)[1:]]
 
     async def roll(self, *indices: int, is_new: bool) -> None:
         for index in indices:
