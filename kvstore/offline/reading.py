@@ -93,4 +93,4 @@ class ReadingReplica:
 
     propose = propose_acked = propose_leader_acked = confirm_write = _refuse
     add_member = remove_member = retire_member = promote_member = update_member = replace_member = _refuse
-    allow_command_kind = set_ack_policy = set_labels = transfer_leadership = _refuse
+    allow_command_kind = set_ack_policy = set_labels = transfer_leadership = query_member = _refuse

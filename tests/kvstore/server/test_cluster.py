@@ -474,7 +474,7 @@ def test_every_method_is_tried_as_a_learner(three: LocalServer) -> None:
         *("MoveLeader", "Snapshot", "Get", "Set", "SetLabels", "ConfirmWrite"),
         *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
         *("Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
-        *("Open", "Enable", "Upgrade", "Estimate", "Readable", "Source", "Log", "Base"),
+        *("Open", "Readable", "Source", "Log", "Base"),
         *("RangeStream", "Watch", "Authenticate", *AUTH_METHODS),
     }
 

@@ -234,7 +234,7 @@ async def test_a_cut_or_flipped_backup_is_not_restored(store: Store, tmp_path: P
 
 
 def test_foreign_records_and_formats_are_refused(tmp_path: Path) -> None:
-    header = SnapshotHeader(1, 1, 1, 1, 1, 1, -1, 0)
+    header = SnapshotHeader(2, 1, 1, 1, 1, 1, -1, 0)
     forged = encode_backup(header, [(META_BASE, b"forged")])
     with pytest.raises(SnapshotDamaged, match="no snapshot has"):
         restored(forged, tmp_path / "a")

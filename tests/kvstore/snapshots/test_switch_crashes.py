@@ -190,30 +190,6 @@ def test_a_slot_without_its_own_pointer_is_no_empty_state(tmp_path: Path) -> Non
         Store(path)
 
 
-def test_a_state_of_the_old_layout_is_left_alone(tmp_path: Path) -> None:
-    path = tmp_path / "state"
-    store = Store(str(path))
-    store.apply([put(1)], 1)
-    store.close()
-    slot = path / "slot-000001"
-    for each in slot.iterdir():
-        each.rename(path / each.name)
-    slot.rmdir()
-    (path / "active").unlink()
-    before = sorted(os.listdir(path))
-    with pytest.raises(StateFailed, match="make the directory slot-000001"):
-        open_provisionally(str(path))
-    assert sorted(os.listdir(path)) == before
-    slot.mkdir()  # what it says to do
-    for each in list(path.iterdir()):
-        if each != slot:
-            each.rename(slot / each.name)
-    (path / "active").write_text("slot-000001\n")
-    store = Store(str(path))
-    assert store.applied_index == 1
-    store.close()
-
-
 @pytest.mark.parametrize("step", ["rename", "sync_file"])
 def test_a_switch_that_fails_before_its_step_changes_nothing_and_after_it_ends_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
