@@ -123,7 +123,7 @@ class Features:
         self._store.format_obstacle = found
         if found and not self._has_warned:
             self._has_warned = True
-            logger.warning("the cluster keeps its old storage format for now: %s", found)
+            logger.warning("the cluster keeps its old storage format: %s", found)
         return not found
 
     async def _fits_elsewhere(self) -> bool:

@@ -65,7 +65,7 @@ def time_left(
             authority = Authority(each.labels["common_name"], whom, role == Role.TRUSTED)
             authorities.setdefault(authority, each.value)
     peer_s = numbers.get(PEER_METRIC)
-    if peer_s is not None and (PEERS not in leaves or not peer_s):  # an older release, or it is refused
+    if peer_s is not None and (PEERS not in leaves or not peer_s):  # it is not listed, or it is refused
         leaves[PEERS] = peer_s
     return (
         {whom: end_s - now_s for whom, end_s in leaves.items()},
