@@ -181,9 +181,9 @@ async def test_a_cause_among_many_transactions_is_found_and_notified_once(monkey
 
 async def fail_workflow(world, gid, service, trouble):
     api, token = Api(world), "unbound operate"
-    begun = await api.work(token, "begin", service, gid=gid, function="order", arguments="[[], {}]")
-    claim = begun.json["claim"]
-    await api.work(token, "report", service, gid=gid, claim=claim, trouble=trouble, stop="here")
+    await api.work(token, "poll", service, patience_ms=60_000)
+    await api.command(token, service, do="start", gid=gid, function="order", arguments="[[], {}]")
+    await api.command(token, service, do="append", gid=gid, claim=1, number=1, attention=trouble, halt="here")
 
 
 def failing(step, error):

@@ -20,14 +20,14 @@ from coordinator.storage.kv import Write, prefix_end
 from coordinator.storage.packing import is_packed, pack
 from coordinator.storage.queries import Query
 from coordinator.storage.workflows import Outcome
-from coordinator.transaction import CallKey, CallStatus, Result, Status
-from coordinator.workflows import Append, Worker
-from coordinator.workflows.legacy.requests import LegacyRequests
+from coordinator.transaction import CallStatus, Result, Status
+from coordinator.workflows import Append
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Restart
 from quorumlog._protocol.state import Run
 from tests.coordinator.samples import TENTH
 from tests.coordinator.workflows.worker_requests import DONE, append, begin, claim, order, poll, renew
+from tests.support.coordinator.without_journal import store_without_journal
 from tests.support.coordinator.world import Node, World, saga, tcc, tcc_branch, virtually
 from tests.support.virtual_loop import run_virtually
 
@@ -89,11 +89,9 @@ async def populate(world: World) -> None:
     await flows.hide_values("shop", {"other": True})
     world.disk.write(Write(puts={journals.parent_key("flow"): b"legacy"}))
     await flows.send("flow", "paid", "1")
-    await LegacyRequests(flows).start(Worker("shop", "old"), order("legacy"))
-    await flows.send("legacy", "paid", "1")
     outcome = Outcome("step", "take", CallStatus.SUCCEED, "1", 1, 2)
-    puts = await workflows.outcome_puts(world.living, "legacy", CallKey("01", "action"), outcome)
-    world.disk.write(Write(puts=puts | {keys.result_key("slow", "01"): b"{}"}))
+    await store_without_journal(world.living.coordinator, order("legacy").transaction, [outcome], paid="1")
+    world.disk.write(Write(puts={keys.result_key("slow", "01"): b"{}"}))
     await flows.schedules.put("nightly", TENTH)
     await client.add_topic_url("news", "http://a.example/", "")
     world.disk.write(Write(puts={keys.ALERTS: b'{"a":{"since":1,"seen":1,"told":["x"]}}'}))

@@ -16,6 +16,7 @@ from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
 from quorumlog import RolledBack
+from quorumlog._protocol.refusals import WORK_MAY_STAND
 from tests.support.coordinator.world import (
     Node,
     World,
@@ -173,20 +174,21 @@ async def test_what_an_earlier_release_has_ended_is_judged_by_its_calls(steps: s
 @pytest.mark.parametrize(
     ("steps", "expected", "is_warned"),
     [("undone undone", False, False), ("final undone", True, False), ("undone final", True, True)],
-    ids=["compensated", "a finished step stands, as its manual said", "an unfinished step may stand"],
+    ids=["compensated", "a finished step stands", "an unfinished step may stand"],
 )
 @virtually
-async def test_the_library_of_0_11_0_finds_the_answer_in_the_reason(steps, expected, is_warned) -> None:
+async def test_every_caller_finds_the_warning_in_the_reason(steps, expected, is_warned) -> None:
     async with World() as world:
         world.participants.answers["02/action"] = [Result.TIMEOUT]
         await world.client.submit(saga_of(steps, timeout_to_fail_s=3))
         await world.finished("g")
         with pytest.raises(AlreadyDecided) as raised:
             await world.client.submit(saga_of(steps))
-    old, new = (
+    plain, named = (
         json.loads(answer_error(raised.value, Request("POST", "/api/dtmsvr/submit", headers=headers)).body)
         for headers in ({}, {"user-agent": "curl"})
     )
-    assert (new["rollback_reason"], new["may_be_committed"]) == ("Timeout after 3 seconds", expected)
-    assert RolledBack("g", old["rollback_reason"]).may_be_committed is is_warned
-    assert (old == new) is not is_warned
+    reason = "Timeout after 3 seconds" + f"; {WORK_MAY_STAND}" * is_warned
+    assert (plain["rollback_reason"], plain["may_be_committed"]) == (reason, expected)
+    assert RolledBack("g", reason).may_be_committed is is_warned
+    assert plain == named

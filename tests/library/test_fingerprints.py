@@ -25,7 +25,6 @@ from quorumlog import (
     Unavailable,
     Xa,
 )
-from quorumlog._protocol.entries import FORMAT_DIGESTS
 from quorumlog._protocol.fingerprints import hash_fingerprint
 from tests.library.bank import START, Bank
 from tests.library.town import Town
@@ -148,15 +147,6 @@ async def test_it_decides_once_the_cluster_has_forgotten_the_id(bank: Bank, tmp_
         with pytest.raises(TransactionError, match="id was used before"):
             await asyncio.to_thread(shop.begin, kind, 10, gid="g", fingerprint="b")
     assert bank.balance() == START - 10
-
-
-@pytest.mark.slow
-async def test_nothing_begins_while_another_node_would_ignore_it(shop: Shop) -> None:
-    object.__setattr__(shop.coordinator.workflows.tools, "journal_format", lambda: FORMAT_DIGESTS)
-    shop.client._coordinator._nodes._timeout_s = 1
-    with pytest.raises(TransactionError, match="would ignore the fingerprint"):
-        await asyncio.to_thread(shop.begin, Tcc, 10, gid="g", fingerprint="a")
-    assert (shop.runs, await shop.coordinator.get("g")) == (0, None)
 
 
 @pytest.mark.slow

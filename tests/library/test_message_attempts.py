@@ -1,4 +1,4 @@
-"""The attempt of a message that commits decides its payloads, with each release of sender and check-back."""
+"""The attempt of a message that commits decides its payloads, with each sender of sender and check-back."""
 
 from __future__ import annotations
 
@@ -15,15 +15,17 @@ from coordinator.execution import message_attempts
 from coordinator.models.message import CONTROL_CHECK_BACK
 from coordinator.transaction import Transaction
 from quorumlog import Barrier, Coordinator, Message, OutcomeUnknown, Refused, RolledBack, TransactionError
-from quorumlog._protocol.entries import FORMAT_REDELIVERIES
 from quorumlog.http import Reply
 from quorumlog.io import BlockingIo
 from tests.library.transfers import GID, Transfers
-from tests.library.workflows.operators import set_format
 from tests.library.workflows.world import virtually
 
-RELEASES = ["0.8.0", "0.9.0", "this"]
-UNKNOWN_FIELDS = {"0.8.0": {"accepts_digest", "committed_digest"}, "0.9.0": {"accepts_digest"}, "this": set()}
+SENDERS = ["plain", "names its commit", "library"]
+UNKNOWN_FIELDS = {
+    "plain": {"accepts_digest", "committed_digest"},
+    "names its commit": {"accepts_digest"},
+    "library": set(),
+}
 TIMEOUT_S = 6
 COUNTED, LEFT_OUT = "cents", "authorized_amount"
 """A digest covers the first of these fields, and takes the second for a credential."""
@@ -36,9 +38,9 @@ class Crash(BaseException):
 class Shop(Transfers):
     """Bank a debits an amount, and sends it to the banks b and c."""
 
-    def __init__(self, release: str = "this", field: str = COUNTED) -> None:
+    def __init__(self, sender: str = "library", field: str = COUNTED) -> None:
         super().__init__("msg")
-        self.release, self.field = release, field
+        self.sender, self.field = sender, field
         self.urls = ["http://b/do", "http://c/do"]
         self.check_back = "http://a/ask"
         self.held: Callable[[], Any] | None = None
@@ -49,7 +51,7 @@ class Shop(Transfers):
         return super().book(bank, op, _, payload[self.field])
 
     async def call(self, url: str, query: Mapping[str, str], payload: str, *_: object) -> Reply:
-        if self.release == "0.8.0":
+        if self.sender == "plain":
             query = {name: value for name, value in query.items() if name != "quorumlog_can_look_up"}
         if url.endswith("by-id"):
             query = {name: value for name, value in query.items() if not name.startswith("quorumlog")}
@@ -61,13 +63,13 @@ class Shop(Transfers):
         return await super().call(url, query, payload)
 
     async def post(self, name: str, body: Mapping[str, Any]) -> Reply:
-        body = {key: value for key, value in body.items() if key not in UNKNOWN_FIELDS[self.release]}
+        body = {key: value for key, value in body.items() if key not in UNKNOWN_FIELDS[self.sender]}
         if name.startswith("submit") and self._crashes_at == "submit":
             self._crashes_at, self.held = "", lambda: self.post(name, body)
             raise Crash
         for backoff_s in count(0.1, 0.2):
             reply = await super().post(name, body)
-            if reply.status != 425 or self.release != "0.8.0":
+            if reply.status != 425 or self.sender != "plain":
                 break
             await asyncio.sleep(backoff_s)
         return reply
@@ -104,10 +106,10 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-@pytest.mark.parametrize(("release", "field"), [*product(RELEASES, [COUNTED]), ("this", LEFT_OUT)])
+@pytest.mark.parametrize(("sender", "field"), [*product(SENDERS, [COUNTED]), ("library", LEFT_OUT)])
 @virtually
-async def test_a_retry_commits_and_delivers_its_own_payloads_at_once(release: str, field: str) -> None:
-    async with Shop(release, field) as shop:
+async def test_a_retry_commits_and_delivers_its_own_payloads_at_once(sender: str, field: str) -> None:
+    async with Shop(sender, field) as shop:
         began = now()
         assert [await shop.send(1, "commit"), await shop.send(2, "commit"), await shop.send(3)] == [
             Crash,
@@ -120,32 +122,32 @@ async def test_a_retry_commits_and_delivers_its_own_payloads_at_once(release: st
 
 
 @pytest.mark.parametrize(
-    ("release", "field"), [*product(RELEASES, [COUNTED]), ("0.9.0", LEFT_OUT), ("this", LEFT_OUT)]
+    ("sender", "field"), [*product(SENDERS, [COUNTED]), ("names its commit", LEFT_OUT), ("library", LEFT_OUT)]
 )
 @virtually
 async def test_the_retry_of_a_committed_message_does_not_wait_for_the_timeout(
-    release: str, field: str
+    sender: str, field: str
 ) -> None:
-    async with Shop(release, field) as shop:
+    async with Shop(sender, field) as shop:
         began = now()
         assert [await shop.send(1, "submit"), await shop.send(2)] == [Crash, 1]
         assert await shop.outcome() == paid(1)
         assert now() - began < 5
 
 
-@pytest.mark.parametrize("release", ["0.8.0", "0.9.0"])
+@pytest.mark.parametrize("sender", ["plain", "names its commit"])
 @virtually
-async def test_a_refused_attempt_leaves_the_first_one_its_whole_timeout(release: str) -> None:
-    async with Shop(release, LEFT_OUT) as shop:
+async def test_a_refused_attempt_leaves_the_first_one_its_whole_timeout(sender: str) -> None:
+    async with Shop(sender, LEFT_OUT) as shop:
         await shop.send(1, "commit")
         second = asyncio.create_task(shop.send(2))
         assert await shop.outcome(TIMEOUT_S - 1) == ("prepared", [[], [], []])
         assert [await shop.send(1), await shop.outcome()] == [1, paid(1)]
-        assert await second == (1 if release == "0.8.0" else OutcomeUnknown)
+        assert await second == (1 if sender == "plain" else OutcomeUnknown)
 
 
 @pytest.mark.parametrize("check_back", ["http://a/ask", "http://a/by-hand"])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("sender", SENDERS)
 @pytest.mark.parametrize(
     ("crashes", "expected"),
     [
@@ -156,22 +158,22 @@ async def test_a_refused_attempt_leaves_the_first_one_its_whole_timeout(release:
 )
 @virtually
 async def test_the_check_back_finds_out_which_attempt_has_committed(
-    release: str, check_back: str, crashes: list[str], expected: tuple
+    sender: str, check_back: str, crashes: list[str], expected: tuple
 ) -> None:
-    async with Shop(release) as shop:
+    async with Shop(sender) as shop:
         shop.check_back = check_back
         for cents, point in enumerate(crashes, 1):
             await shop.send(cents, point)
         assert await shop.outcome(TIMEOUT_S + 1) == expected
 
 
-@pytest.mark.parametrize(("release", "field"), [*product(RELEASES, [COUNTED]), ("this", LEFT_OUT)])
+@pytest.mark.parametrize(("sender", "field"), [*product(SENDERS, [COUNTED]), ("library", LEFT_OUT)])
 @pytest.mark.parametrize("is_late", [False, True])
 @virtually
 async def test_only_the_attempt_that_has_committed_ends_the_wait(
-    release: str, field: str, is_late: bool
+    sender: str, field: str, is_late: bool
 ) -> None:
-    async with Shop(release, field) as shop:
+    async with Shop(sender, field) as shop:
         await shop.send(1, "commit")
         await shop.send(2, "submit")
         assert [await shop.send(3), await shop.send(1)] == [2, 2]
@@ -180,11 +182,11 @@ async def test_only_the_attempt_that_has_committed_ends_the_wait(
         assert await shop.outcome() == paid(2)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("sender", SENDERS)
 @pytest.mark.parametrize("committed", [1, 2])
 @virtually
-async def test_a_check_back_that_compares_no_digests_is_not_believed(release: str, committed: int) -> None:
-    async with Shop(release) as shop:
+async def test_a_check_back_that_compares_no_digests_is_not_believed(sender: str, committed: int) -> None:
+    async with Shop(sender) as shop:
         shop.check_back = "http://a/by-id"
         for cents in 1, 2:
             await shop.send(cents, "submit" if cents == committed else "commit")
@@ -223,11 +225,11 @@ async def test_an_operator_is_told_what_to_do() -> None:
         assert await shop.outcome() == ("failed", [[2], [], []])
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("sender", SENDERS)
 @pytest.mark.parametrize("is_committed", [False, True])
 @virtually
-async def test_a_topic_gets_the_payloads_that_have_committed(release: str, is_committed: bool) -> None:
-    async with Shop(release) as shop:
+async def test_a_topic_gets_the_payloads_that_have_committed(sender: str, is_committed: bool) -> None:
+    async with Shop(sender) as shop:
         coordinator, urls, shop.urls = shop.world.coordinator, shop.urls, ["topic://credits"]
         for url in urls:
             await coordinator.add_topic_url("credits", url, "")
@@ -257,13 +259,13 @@ async def test_a_retry_does_not_lose_its_steps_to_the_withdrawal_of_the_first_pr
         assert (await shop.send(1), await shop.outcome()) == (1, paid(1))
 
 
-@pytest.mark.parametrize("obstacle", ["an older member", "an older sender", "no subscriber", "the limit"])
+@pytest.mark.parametrize("obstacle", ["a sender that takes no digest", "no subscriber", "the limit"])
 @virtually
 async def test_an_attempt_that_could_not_be_delivered_does_not_commit(obstacle: str) -> None:
-    async with Shop("0.9.0", LEFT_OUT) if obstacle == "an older sender" else Shop() as shop:
+    async with (
+        Shop("names its commit", LEFT_OUT) if obstacle == "a sender that takes no digest" else Shop() as shop
+    ):
         await shop.send(1, "commit")
-        if obstacle == "an older member":
-            await set_format(shop.world, FORMAT_REDELIVERIES)
         if obstacle == "no subscriber":
             shop.urls = ["topic://nobody"]
         if obstacle == "the limit":
@@ -286,11 +288,11 @@ async def test_retries_of_a_message_that_the_cluster_has_lost_succeed() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("field", [COUNTED, LEFT_OUT])
 @pytest.mark.parametrize("first", ["commit", "submit"])
-@pytest.mark.parametrize("release", RELEASES)
-def test_debit_and_credit_are_equal_wherever_the_retry_crashes(release: str, first: str, field: str) -> None:
+@pytest.mark.parametrize("sender", SENDERS)
+def test_debit_and_credit_are_equal_wherever_the_retry_crashes(sender: str, first: str, field: str) -> None:
     @virtually
     async def crash_at(point: int, reached: list[bool]) -> None:
-        async with Shop(release, field) as shop:
+        async with Shop(sender, field) as shop:
             await shop.send(1, first)
             events = count()
             shop.on_event = lambda: next(events) == point and shop.crash()

@@ -12,9 +12,8 @@ import pytest
 from coordinator.restore import REDELIVERY_S
 from coordinator.transaction import CallKey
 from quorumlog import Refused, Run
-from quorumlog._protocol.entries import FORMAT_FINGERPRINTS
 from tests.library.transfers import BANKS, GID, Transfers
-from tests.library.workflows.operators import act, set_format
+from tests.library.workflows.operators import act
 from tests.library.workflows.world import virtually
 
 KINDS = ["saga", "msg", "tcc", "workflow"]
@@ -227,7 +226,7 @@ async def test_a_restored_cluster_rolls_new_work_back_by_itself(kind: str, clock
         assert (await transfers.deliver(FIRST), transfers.ledgers["a"]) == ("failed", [FIRST, -FIRST])
 
 
-@pytest.mark.parametrize("cluster", ["never restored", "restored long ago", "with release 0.8.0"])
+@pytest.mark.parametrize("cluster", ["never restored", "restored long ago"])
 @pytest.mark.parametrize("kind", KINDS)
 @virtually
 async def test_other_clusters_send_no_further_parameter(kind: str, cluster: str) -> None:
@@ -236,9 +235,6 @@ async def test_other_clusters_send_no_further_parameter(kind: str, cluster: str)
             await transfers.restore()
         if cluster == "restored long ago":
             transfers.world.node.wall_clock_ahead_ms = REDELIVERY_S * 1000
-        if cluster == "with release 0.8.0":
-            transfers.fingerprint = "f"
-            await set_format(transfers.world, FORMAT_FINGERPRINTS)
         assert await transfers.deliver(FIRST) == "succeed"
         names = {name for query in transfers.queries for name in query if name.startswith("quorumlog")}
         assert names <= {"quorumlog_digest", "quorumlog_fingerprint"}

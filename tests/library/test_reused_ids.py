@@ -30,7 +30,6 @@ from quorumlog import (
     answer_check_back,
     outcomes,
 )
-from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS
 from quorumlog.io import run_outside_loop
 from tests.library.bank import START, Bank
 from tests.library.town import Town
@@ -325,27 +324,6 @@ async def test_no_credential_reaches_a_row(new_cluster, bank: Bank) -> None:
 
 
 # --- during an upgrade ---
-
-
-@pytest.mark.parametrize("known", [FORMAT_CALLS, FORMAT])
-@pytest.mark.parametrize("kind", [Message, Tcc])
-async def test_only_its_creation_decides_whether_calls_have_a_digest(village: Village, kind, known) -> None:
-    """The digest is part of `webhook-id`, which must be the same at a node of 0.6.0."""
-    tools, url, client = village.coordinator.workflows.tools, f"{village.url}/plain", village.client
-    transaction = Tcc(gid="g") if kind is Tcc else Message(gid="g", check_back=url).step(url)
-
-    def post(path: str, body: dict[str, Any]) -> None:
-        run_outside_loop(client._coordinator._post(path, body))
-
-    object.__setattr__(tools, "journal_format", lambda: known)
-    await asyncio.to_thread(post, "prepare", transaction.to_wire())
-    object.__setattr__(tools, "journal_format", lambda: FORMAT)
-    if kind is Tcc:
-        branch = {"branch_id": "01", "confirm": url, "cancel": url, "data": "1"}
-        await asyncio.to_thread(post, "registerBranch", transaction.to_wire() | branch)
-    await asyncio.to_thread(post, "submit", transaction.to_wire())
-    await village.coordinator.wait("g", 60)
-    assert {*map(bool, village.digests)} == {known == FORMAT}
 
 
 async def test_the_digest_is_in_the_record_that_no_release_rewrites(village: Village) -> None:

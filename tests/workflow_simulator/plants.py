@@ -182,7 +182,7 @@ def outage_expires_leases():
 @plant()
 def client_gets_claim():
     """A process without a lease owns the workflows that it starts."""
-    return patch.object(Workflows, "_has_lease", lambda flows, worker: True)
+    return patch.object(Workflows, "_may_claim", lambda flows, worker: True)
 
 
 @plant("special")

@@ -27,7 +27,6 @@ from quorumlog import (
     Unavailable,
     Xa,
 )
-from quorumlog._protocol.entries import FORMAT_REDELIVERIES
 from quorumlog.io import LoopIo
 from quorumlog.nodes import Nodes
 from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET, UNMET_BEFORE_APPLY
@@ -40,7 +39,7 @@ PREPARE = {"gid": "g", "trans_type": "tcc"}
 WITHOUT_REPORT = {
     "/api/dtmsvr/newGid",
     "/api/json-rpc",  # it has its own test
-    *(f"/v1/workflows/{name}" for name in ("poll", "await", "renew", "leave")),
+    *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),
 }
 
 
@@ -225,17 +224,15 @@ async def test_a_block_that_could_not_begin_leaves_nothing_behind(world: World, 
     await order()
 
 
-@pytest.mark.parametrize("obstacle", ["an earlier prepare", "an older member", "before_apply"])
+@pytest.mark.parametrize("obstacle", ["an earlier prepare", "before_apply"])
 async def test_a_prepare_that_stays_promises_no_retry(world: World, coordinator, client, obstacle) -> None:
     if obstacle == "an earlier prepare":
         await client._prepare(PREPARE)
-    if obstacle == "an older member":
-        object.__setattr__(coordinator.workflows.tools, "journal_format", lambda: FORMAT_REDELIVERIES)
     world.ack = UNMET_BEFORE_APPLY if obstacle == "before_apply" else UNMET
     with pytest.raises(OutcomeUnknown, match="the transaction is stored") as caught:
         async with client.tcc(Tcc(gid="g")):
             pytest.fail("the block has begun")
-    assert isinstance(caught.value, Unavailable), "the retry loops of earlier releases catch that"
+    assert isinstance(caught.value, Unavailable), "retry loops catch that"
     assert not isinstance(caught.value, PolicyUnmet)
     assert (await client.find("g")).status == "prepared"
 

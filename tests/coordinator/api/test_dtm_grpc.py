@@ -25,9 +25,8 @@ from coordinator.api.lint import lint
 from coordinator.errors import BadRequest
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable
-from coordinator.transaction import CallKey, Status
+from coordinator.transaction import CallKey
 from kvstore import Store
-from quorumlog._protocol.entries import FORMAT, FORMAT_REDELIVERIES
 from quorumlog._protocol.fingerprints import hash_fingerprint
 from tests.support.coordinator.acks import DEGRADED, UNMET
 from tests.support.coordinator.guarded import TOKENS
@@ -140,7 +139,7 @@ async def test_a_saga_that_is_refused_or_still_running(node, monkeypatch):
         StatusCode.FAILED_PRECONDITION,
         "the transaction is still running: it is submitted",
     )
-    assert await node.version("h") == encoding.V_GRPC, "so that an older node leaves it alone"
+    assert await node.version("h") == encoding.V_GRPC
     with pytest.raises(BadRequest, match="between HTTP and gRPC"):
         repairs.redirect(await node.coordinator.get("h"), CallKey("01", "action"), 0, HTTP)
 
@@ -488,31 +487,3 @@ async def test_a_request_is_carried_out_after_its_client_has_left(node, monkeypa
     await node.stub.NewGid(dtm.Empty())  # on the same connection, so the server has seen the cancellation
     left.set()
     assert (await node.service.next()).metadata["dtm-gid"] == "g"
-
-
-async def test_grpc_is_refused_while_an_older_node_could_execute_it(node):
-    tools, tcc = node.coordinator.workflows.tools, request_of({"gid": "t", "trans_type": "tcc"})
-    object.__setattr__(tools, "journal_format", lambda: FORMAT_REDELIVERIES)
-    await node.stub.Prepare(tcc)
-    await node.stub.Submit(saga((HTTP, HTTP), gid="over-http", payloads=[b"{}"]))
-    calls = [
-        lambda: node.stub.Submit(saga((METHOD, ""))),
-        lambda: node.stub.Submit(saga((HTTP, ""), gid="binary", payloads=[b"\xff"])),
-        lambda: node.stub.RegisterBranch(
-            dtm.Branch(id="t", type="tcc", branch="01", data={"cancel": METHOD})
-        ),
-        lambda: node.stub.Subscribe(dtm.Topic(name="t", url=METHOD)),
-        lambda: node.stub.PrepareWorkflow(dtm.Request(id="w", type="workflow", check_back=METHOD)),
-    ]
-    for call in calls:
-        code, text, trailers = await failure(call())
-        assert (code, trailers) == (
-            StatusCode.UNAVAILABLE,
-            {"quorumlog-applied": "no"},
-        ) and "upgraded" in text
-    assert [await node.version(gid) for gid in ("t", "over-http")] == [encoding.V_PLAIN] * 2
-    object.__setattr__(tools, "journal_format", lambda: FORMAT)
-    for call in calls:
-        await call()
-    assert [await node.version(gid) for gid in ("g", "binary", "t", "w")] == [encoding.V_GRPC] * 4
-    assert (await node.coordinator.get("w")).status is Status.PREPARED

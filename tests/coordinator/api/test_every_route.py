@@ -22,10 +22,12 @@ from coordinator.api.workers import _COMMANDS
 from coordinator.repairs import REPAIRS
 from coordinator.storage import keys, records, workflows
 from coordinator.storage.removal import removal_write
-from coordinator.transaction import Result
+from coordinator.storage.workflows import Outcome
+from coordinator.transaction import CallStatus, Result
 from tests.support.coordinator.guarded import TOKENS, Api
 from tests.support.coordinator.openapi import operation_of, resolved
 from tests.support.coordinator.serving import SETTINGS
+from tests.support.coordinator.without_journal import store_without_journal
 from tests.support.coordinator.world import World, virtually
 
 ROUTES = api_routes(Mock(), SETTINGS)
@@ -114,14 +116,7 @@ def worker_requests(gid: str, service: str) -> Iterator[tuple[str, dict]]:
         "start": {},
         "start_with_fingerprint": {},
         "message": {"name": "paid", "message_id": "1"},
-        "renew": {"waits": [gid]},
-        "begin": {},
-        "claim": {},
-        "step": {"branch": "09", "op": "action", "kind": "step", "status": "succeed"},
-        "event": {"event": "paid"},
         "send": {"event": "other"},
-        "report": {"trouble": "t"},
-        "end": {"status": "failed"},
         "cancel": {},
         "schedule": {"schedule": gid, **CRON},
         "unschedule": {"schedule": gid},
@@ -167,7 +162,7 @@ async def shop() -> AsyncIterator[tuple[World, Api]]:
         await api.ok(
             token, f"POST {DTM}/submit", body | {"req_extra": {"status": "succeed", "result": SECRET}}
         )
-        await start_workflows(api, token)
+        await start_workflows(world, api, token)
         await api.work(token, "schedule", "shop", schedule="saga", function=SECRET, arguments="[]", **CRON)
         await api.ok("unbound operate", f"GET {DTM}/subscribe?topic=saga&url={URL}&remark={SECRET}")
         await asyncio.sleep(2)
@@ -179,7 +174,7 @@ async def shop() -> AsyncIterator[tuple[World, Api]]:
         yield world, api
 
 
-async def start_workflows(api: Api, token: str) -> None:
+async def start_workflows(world: World, api: Api, token: str) -> None:
     await api.work(token, "poll", "shop", patience_ms=3_600_000)
     for gid in "running", "ended", "removed":
         assert (await api.command(token, "shop", do="start", gid=gid, **CALL))["is"] == "claimed"
@@ -187,12 +182,9 @@ async def start_workflows(api: Api, token: str) -> None:
         entries = [{"kind": "done", "id": "01", "data": json.dumps(SECRET)}]
         await api.command(token, "shop", do="append", gid=gid, claim=1, number=1, entries=entries, **end)
     await api.command(token, "shop", do="start", gid="child", parent="running", **CALL)
-    claim = (await api.work(token, "begin", "shop", gid="legacy", **CALL)).json["claim"]
-    step = {"branch": "01", "op": "action", "kind": "step", "status": "succeed", "data": SECRET}
-    assert (await api.work(token, "step", "shop", gid="legacy", claim=claim, **step)).status == 200
-    await api.ok(
-        token, "POST /v1/workflows/send", {"gid": "legacy", "event": "paid", "data": json.dumps(SECRET)}
-    )
+    outcome = Outcome("step", "take", CallStatus.SUCCEED, SECRET, 1, 2)
+    start = workflows.new("legacy", "shop", CALL["function"], CALL["arguments"])
+    await store_without_journal(world.living.coordinator, start, [outcome], paid=json.dumps(SECRET))
 
 
 def of_the_shop(world: World) -> dict[str, bytes]:
@@ -248,7 +240,7 @@ async def test_the_examples_get_every_kind_of_success_in_the_openapi_file() -> N
             for line, body in requests(gid, "shop"):
                 if (await api.ask("unbound operate", line, body)).status == 200:
                     unseen.discard(schema_of(route_of(line)))
-    assert unseen == {"Cluster", "WorkflowStepRecorded"}
+    assert unseen == {"Cluster"}
 
 
 @pytest.mark.parametrize(

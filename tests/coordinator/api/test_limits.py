@@ -39,7 +39,6 @@ async def test_services(monkeypatch) -> None:
         await api.command(TOKEN, "c", do="start", gid="g", **CALL)
         assert (await poll(api, "d"), await schedule(api, "d", "t")) == (429, 429)
         assert (await api.command(TOKEN, "d", do="start", gid="h", **CALL))["status"] == 429
-        assert (await api.work(TOKEN, "begin", "d", gid="h", **CALL)).status == 429
         await api.work(TOKEN, "leave", "d")
         assert service_keys(world) == ["a/process/p", "c/run/g"]
         assert [await poll(api, name) for name in "abc"] == [200] * 3

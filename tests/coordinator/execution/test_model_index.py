@@ -1,4 +1,4 @@
-"""The index of models is complete again after a node of release c5f6273 was the executor."""
+"""The index of models is completed for transactions that were stored without an entry."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def listed(world: World) -> set[str]:
 
 
 def forget_index(world: World, gid: str) -> None:
-    """Leave a transaction as release c5f6273 stores it."""
+    """Leave a transaction as it was stored before there was that index."""
     key = keys.request_key(gid)
     request = encoding.decode(world.disk.items[key].value)
     del request["listed"]
@@ -36,7 +36,8 @@ async def test_the_next_executor_completes_it() -> None:
         world.disk.write(Write(deletes=[keys.state_key("removed")]))
         world.disk.write(Write(puts={keys.MODEL + "saga/8299999999999/removed": b""}))
         old = {"node": "n9", "epoch": encoding.decode(world.disk.items[keys.REGISTRY].value)["epoch"] + 1}
-        world.disk.write(Write(puts={keys.REGISTRY: encoding.encode(old)}))
+        earlier = encoding.encode(old["epoch"] - 1)
+        world.disk.write(Write(puts={keys.REGISTRY: encoding.encode(old), keys.MODELS: earlier}))
         found = await world.client.find(Query(model="msg"))
         assert [transaction.gid for transaction in found.transactions] == ["old"]
 

@@ -140,19 +140,19 @@ async def test_a_transaction_that_cannot_be_removed_holds_up_no_other() -> None:
         assert [keys.gid_of(key) for key in finished(world)] == ["g7", "new"]
 
 
-@pytest.mark.parametrize("is_old_release", [False, True])
+@pytest.mark.parametrize("is_old_form", [False, True])
 @pytest.mark.parametrize("new", [saga, message, tcc, xa])
 @virtually
-async def test_a_stopped_transaction_never_counts_as_rolled_back(new, is_old_release: bool) -> None:
+async def test_a_stopped_transaction_never_counts_as_rolled_back(new, is_old_form: bool) -> None:
     async with World() as world:
-        world.may_pack = not is_old_release
+        world.may_pack = not is_old_form
         client, model = world.client, new().model
         world.participants.answers["action"] = [Result.TIMEOUT]
         await (client.submit if model == "saga" else client.prepare)(new())
         await client.stop("g", "an operator")
         await asyncio.sleep(RETENTION_S + 10)
         assert (await records.read(world.living.coordinator.kv, "g")).was_removed
-        if is_old_release:
+        if is_old_form:
             tombstone = encoding.decode(world.disk.items[keys.state_key("g")].value)
             del tombstone["stopped"]
             world.disk.write(Write(puts={keys.state_key("g"): encoding.encode(tombstone)}))

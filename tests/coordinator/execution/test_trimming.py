@@ -38,7 +38,7 @@ class OnEtcd(Node):
         self.coordinator = Coordinator(
             replace(self.tools, delete_range=self.delete_range),
             cluster=world.cluster,
-            leadership=self,
+            is_leader=lambda: True,
             retention_s=RETENTION_S,
             has_space=lambda: world.has_space,
         )
@@ -148,7 +148,7 @@ async def test_what_is_still_needed_stays() -> None:
         ):
             store(world, transaction)
         state = encoding.decode(world.disk.items[keys.state_key("released")].value)
-        del state["service"]  # as release 0.4.0 wrote it
+        del state["service"]  # as in old records
         world.disk.write(Write(puts={keys.state_key("released"): encoding.encode(state)}))
         world.disk.write(Write(puts={keys.request_key("damaged"): b"?"}))
         before = {*world.disk.items}

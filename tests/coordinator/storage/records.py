@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from coordinator.attention import FAILING_MS, Attention
 from coordinator.participants import Participant
-from coordinator.storage import encoding, keys
+from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import Stored
 from coordinator.testing.disk import Disk
@@ -40,8 +40,7 @@ def stored(transactions: list[Transaction], *, lists_models: bool = True) -> KV:
     kv = KV()
     for transaction in transactions:
         kv.disk.write(Stored(transaction).update())
-    epoch = 7 if lists_models else 6
-    kv.disk.write(Write(puts={keys.REGISTRY: encoding.encode({"epoch": 7}), keys.MODELS: b"%d" % epoch}))
+    kv.disk.write(Write(puts={keys.MODELS: keys.MODELS_COMPLETE if lists_models else b"6"}))
     return kv
 
 

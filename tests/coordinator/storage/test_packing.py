@@ -265,21 +265,18 @@ def stored_format(world: World) -> bytes:
 
 
 @virtually
-async def test_a_cluster_switches_when_it_may_and_no_executor_is_older(monkeypatch) -> None:
+async def test_a_cluster_with_unpacked_records_switches_by_itself(monkeypatch) -> None:
     monkeypatch.setattr(world_module, "RETENTION_S", 2 * RETENTION_S)
     async with World(2) as world:
         world.may_pack = False
         await run(world, "saga")
         await asyncio.sleep(10)
         assert json.loads(stored_format(world)) == {"version": 6, "cluster": "c1"}
-        (heartbeat, *_), world.may_pack = below(world, keys.HEARTBEAT), True
-        own = world.disk.items[heartbeat].value
-        world.disk.write(Write(puts={heartbeat: b'{"participants":[],"format":3}'}))
-        await asyncio.sleep(10)
-        assert not Format.decode(stored_format(world)).is_packed
-        world.disk.write(Write(puts={heartbeat: own}))
-        await asyncio.sleep(2)
-        assert json.loads(stored_format(world))["cluster"] != "c1", "which pauses earlier releases"
+        world.may_pack = True
+        await asyncio.sleep(5)
+        assert json.loads(stored_format(world))["cluster"] != "c1", (
+            "which pauses a node that cannot read them"
+        )
         assert all(
             node.coordinator.kv.packs and not node.coordinator.state().is_paused for node in world.nodes
         )
@@ -288,18 +285,18 @@ async def test_a_cluster_switches_when_it_may_and_no_executor_is_older(monkeypat
 
 
 @virtually
-async def test_an_earlier_release_cannot_switch_back() -> None:
+async def test_there_is_no_way_back() -> None:
     async with World() as world:
         await run(world, "saga")
         world.may_pack = False
-        world.disk.write(Write(puts={keys.FORMAT: Format("c1", is_packed=False).encode()}))  # its `tx resume`
+        world.disk.write(Write(puts={keys.FORMAT: Format("c1", is_packed=False).encode()}))
         await asyncio.sleep(0.1)
         assert Format.decode(stored_format(world)).is_packed
 
 
 @pytest.mark.parametrize("was_packed", [False, True])
 @virtually
-async def test_a_restored_cluster_keeps_its_format(was_packed: bool) -> None:
+async def test_resuming_a_restored_cluster_keeps_its_format(was_packed: bool) -> None:
     async with World() as world:
         world.may_pack = was_packed
         await run(world, "saga")

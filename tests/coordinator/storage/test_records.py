@@ -8,7 +8,6 @@ from random import Random
 
 import pytest
 
-from coordinator.errors import TooNew
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
@@ -57,21 +56,6 @@ async def test_older_nodes_do_not_touch_an_xa_transaction_before_its_end() -> No
         await world.finished("g")
         assert version() == encoding.V_PLAIN
         assert [branch.branch_id for branch in (await world.client.get("g")).branches] == ["01"]
-
-
-@virtually
-async def test_no_xa_transaction_begins_while_an_older_node_is_the_executor() -> None:
-    async with World() as world:
-        world.leader = None
-        older = encoding.encode({"node": "n0", "epoch": 1})
-        world.disk.write(Write(puts={keys.REGISTRY: older, keys.CLOCK: b"1000"}))
-        with pytest.raises(TooNew, match="n0 calls the participants, and its version does not know XA"):
-            await world.client.prepare(xa())
-        await asyncio.sleep(5)  # it has ended, and left its name
-        world.leader = world.nodes[0]
-        await world.client.prepare(xa())
-        await world.client.submit(xa())
-        assert (await world.finished("g")).status is Status.SUCCEED
 
 
 # --- long transactions --------------------------------------------------------------------------------------

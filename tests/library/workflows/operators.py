@@ -1,4 +1,4 @@
-"""Requests of an operator about the workflow "1", and coordinators of an earlier release."""
+"""Requests of an operator about the workflow "1"."""
 
 from __future__ import annotations
 
@@ -38,9 +38,3 @@ async def rerun(world: World, step: str) -> None:
 async def refusal(world: World, action: str, body: str = "") -> str:
     status, answer = await request(world, "POST", f"1/{action}&reason=why", body)
     return f"{status} {answer.get('error')}"
-
-
-async def set_format(world: World, journal_format: int) -> None:
-    """Set the newest format of journals that all coordinators know."""
-    await world.start()
-    object.__setattr__(world.coordinator.workflows.tools, "journal_format", lambda: journal_format)

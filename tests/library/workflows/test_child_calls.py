@@ -8,11 +8,9 @@ from contextlib import suppress
 import pytest
 
 from quorumlog import NeedsAttention, Refused, Rejected, Retry, RolledBack, Run, StepFailed, Stopped
-from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
-from quorumlog.workflows import worker
 from tests.library.workflows.clients import connected, serving
-from tests.library.workflows.diary import Diary, refuse
-from tests.library.workflows.operators import act, refusal, set_format
+from tests.library.workflows.diary import Diary
+from tests.library.workflows.operators import act, refusal
 from tests.library.workflows.world import World, outcome, run_for, running, until, virtually
 
 WAYS = ["as a step", "in a step", "directly"]
@@ -443,51 +441,3 @@ async def test_a_holder_that_awaits_a_waiter_for_its_lock_needs_attention(world:
         await flow.start("2")
         await asyncio.sleep(20)
         assert (await world.attention("2")).startswith("deadlock: it waits for a lock behind 1")
-
-
-# --- earlier releases ---------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("how", WAYS)
-@virtually
-async def test_no_new_entry_is_written_until_all_coordinators_know_it(world: World, how: str) -> None:
-    await set_format(world, FORMAT_STEPS)
-    async with running(world, offer, service="market") as child:
-
-        async def order(run: Run) -> object:
-            await calling(how, run, child.start, "a")
-            await calling(how, run, child.send, "a", "price", 70)
-            price = await calling(how, run, child.run, "a")
-            await run.event("go")
-            with suppress(Refused):
-                await run.step(refuse)
-            return price, await calling(how, run, child.result, "a")
-
-        await run_for(3, world, order)
-        assert not world.journal("1", "call", "request", "ended")
-        await set_format(world, FORMAT)
-        await world.send("1", "go")
-        assert await outcome(world, order) == [70, 70]
-
-
-@pytest.mark.parametrize("calls", [False, True])
-@virtually
-async def test_an_older_worker_gets_only_journals_that_it_can_read(world: World, monkeypatch, calls) -> None:
-    async with running(world, offer, service="market") as child:
-
-        async def order(run: Run) -> None:
-            if calls:
-                await child.start("a")
-            await run.event("go")
-
-        await run_for(1, world, order)
-        with monkeypatch.context() as patch:
-            patch.setattr(worker, "FORMAT", FORMAT_STEPS)
-            async with running(world, order) as flow:
-                await flow.start("1")
-                await asyncio.sleep(15)
-                assert world.state("1").starts == (1 if calls else 2)
-                assert ("newer library" in await world.attention("1")) == calls
-        await world.send("1", "go")
-        async with running(world, order):
-            assert await ends(world, "1") == "succeed"

@@ -10,6 +10,7 @@ import pytest
 
 from coordinator.storage import keys
 from quorumlog import Refused, Run
+from quorumlog._protocol.refusals import WORK_MAY_STAND
 from quorumlog.workflows import journal
 from tests.library.workflows.world import outcome, running, until, virtually, with_a_fault_anywhere
 from tests.support.coordinator.unpacked import records_of
@@ -126,7 +127,7 @@ async def test_each_run_has_its_own_barrier_ids_and_earlier_runs_are_final(world
             raise Refused("no")
         await run.continue_as_new(left - 1)
 
-    assert await outcome(world, order, 2) == "rolled back: no"
+    assert await outcome(world, order, 2) == f"rolled back: no; {WORK_MAY_STAND}"
     calls = dict.fromkeys((params["branch_id"], params["op"], body) for _, params, body in world.posts)
     assert [*calls] == [
         ("01", "action", "2"),
@@ -144,7 +145,7 @@ async def test_a_cancel_rolls_back_the_run_that_it_meets(world, diary, event, st
         await run.continue_as_new(number + 1)
 
     world.hooks[event] = lambda _: world.cancel("1")
-    assert await outcome(world, order, 0) == "rolled back: cancelled"
+    assert await outcome(world, order, 0) == "rolled back: cancelled" + f"; {WORK_MAY_STAND}" * bool(standing)
     assert diary.standing == standing
 
 

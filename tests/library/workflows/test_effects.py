@@ -9,7 +9,8 @@ from functools import partial
 
 import pytest
 
-from quorumlog import OutcomeUnknown, RolledBack, Run, WorkflowNotFound, Workflows
+from quorumlog import OutcomeUnknown, Refused, RolledBack, Run, WorkflowNotFound, Workflows
+from quorumlog._protocol.refusals import WORK_MAY_STAND
 from quorumlog.http import Reply
 from quorumlog.workflows.journal import Journal
 from tests.library.workflows.clients import connected
@@ -47,7 +48,7 @@ def shop(body):
 async def may_be_committed(workflow, gid: str = "1") -> bool:
     with pytest.raises(RolledBack) as raised:
         await workflow.run(gid)
-    assert "earlier work" not in raised.value.reason
+    assert raised.value.may_be_committed or WORK_MAY_STAND not in raised.value.reason
     return raised.value.may_be_committed
 
 
@@ -180,21 +181,14 @@ async def test_a_start_after_the_cancel_is_not_in_the_journal_but_counts(crashes
         assert await pack.status("p")
 
 
-@pytest.mark.parametrize("cancels", [False, True])
 @virtually
-async def test_an_older_worker_proves_nothing_of_a_cancel(cancels: bool, monkeypatch) -> None:
+async def test_a_worker_that_reports_nothing_proves_nothing(monkeypatch) -> None:
     async def order(run: Run) -> None:
-        await run.step(nothing, undo=nothing)
-        await run.sleep(5)
         await run.step(refuse)
 
     monkeypatch.setattr(Journal, "report_effects", lambda *_, **__: None)
-    async with running(world := World(), order) as flow:
-        await flow.start("1")
-        await asyncio.sleep(1)
-        if cancels:
-            await world.cancel("1")
-        assert await may_be_committed(flow) is cancels
+    async with running(World(), order) as flow:
+        assert await may_be_committed(flow)
 
 
 @pytest.mark.parametrize(("how", "expected"), [("refuses", False), ("leaves work, refuses", True)])
@@ -313,3 +307,26 @@ async def test_the_cancel_of_a_client_gets_the_id_of_its_start(is_bound: bool) -
     async with connected(world := World()) as client, Process(world, flows):
         await may_be_committed(order)
         assert await world.status("p") == "failed"
+
+
+@pytest.mark.parametrize("sleep_s", [0, 60], ids=["in memory", "suspended"])
+@virtually
+async def test_a_warning_reaches_the_caller_once_through_any_parents(world: World, sleep_s: int) -> None:
+    async def order(run: Run, depth: int, is_continued: bool = False) -> None:
+        if depth:
+            await flow.run(f"{run.id}c", depth - 1)
+        if not is_continued:
+            await run.continue_as_new(0, True)
+        await run.sleep(sleep_s)
+        raise Refused("no stock")
+
+    async with running(world, order) as flow:
+        for gid, depth in ("1", 2), ("1c", 1), ("1cc", 0):
+            with pytest.raises(RolledBack) as raised:
+                await flow.run(gid, depth)
+            assert (raised.value.reason, raised.value.may_be_committed) == (
+                f"no stock; {WORK_MAY_STAND}",
+                True,
+            )
+    reasons = [(await world.coordinator.get(gid)).rollback_reason for gid in ("1cc", "1c")]
+    assert reasons == ["no stock", f"no stock; {WORK_MAY_STAND}"]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
 
 import pytest
 
+from coordinator.storage import workflows
+from coordinator.transaction import CallStatus
 from quorumlog import NeedsAttention, OutcomeUnknown, Refused, Run, SyncRun, Workflows
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import (
@@ -21,6 +22,7 @@ from tests.library.workflows.world import (
     virtually,
     with_a_fault_anywhere,
 )
+from tests.support.coordinator.without_journal import store_without_journal
 
 
 async def never(run: Run, name: str) -> bool:
@@ -371,12 +373,7 @@ async def test_a_workflow_that_waits_for_a_child_has_passed_what_came_before(
 @pytest.mark.parametrize(("recorded", "answers"), [(0, [False, True, True]), (1, [False, False, True])])
 @with_a_fault_anywhere
 async def test_a_workflow_without_a_journal(world: World, diary: Diary, recorded: int, answers) -> None:
-    """Release 7a785aa recorded no beginnings, so the step after its last outcome may have run."""
-
-    async def old_worker(route: str, **fields: object) -> dict:
-        reply = await world.request(route, json.dumps({"service": "shop", "process": "old", **fields}))
-        assert reply.status == 200, reply
-        return json.loads(reply.text)
+    """That form has no beginnings, so the step after its last outcome may have run."""
 
     async def order(run: Run) -> list[bool]:
         found = []
@@ -386,10 +383,9 @@ async def test_a_workflow_without_a_journal(world: World, diary: Diary, recorded
         return found
 
     await world.start()
-    begun = await old_worker("begin", gid="1", function="order", arguments="[[], {}]")
-    if recorded:
-        step = {"branch": "01", "op": "action", "kind": "step", "name": "write", "status": "succeed"}
-        await old_worker("step", gid="1", claim=begun["claim"], data='"a!"', **step)
+    outcomes = [workflows.Outcome("step", "write", CallStatus.SUCCEED, '"a!"', 1, 2)] * recorded
+    new = workflows.new("1", "shop", "order", "[[], {}]")
+    await store_without_journal(world.coordinator, new, outcomes)
     assert await outcome(world, order) == answers
 
 

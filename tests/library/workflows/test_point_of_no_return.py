@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from quorumlog import NeedsAttention, Refused, Rejected, RolledBack, Run
-from quorumlog._protocol.entries import FORMAT, FORMAT_STEPS
+from quorumlog._protocol.refusals import WORK_MAY_STAND
 from tests.library.workflows.diary import Diary
-from tests.library.workflows.operators import act, refusal, set_format
+from tests.library.workflows.operators import act, refusal
 from tests.library.workflows.world import World, outcome, run_for, running, virtually, with_a_fault_anywhere
 
 
@@ -76,7 +76,7 @@ async def test_the_next_round_can_be_cancelled(world: World) -> None:
 
     await run_for(2, world, meter)
     await world.cancel("1")
-    assert await outcome(world, meter) == "rolled back: cancelled"
+    assert await outcome(world, meter) == f"rolled back: cancelled; {WORK_MAY_STAND}"
 
 
 @virtually
@@ -98,14 +98,3 @@ async def test_a_parent_waits_for_such_a_child_and_its_undo_gets_the_result(
             with pytest.raises(RolledBack):
                 await flow.result("1")
     assert diary.lines == ["paid", "shipped", "points", "not a (parcel)"]
-
-
-@virtually
-async def test_it_waits_for_the_upgrade_of_all_coordinators(world: World, diary: Diary) -> None:
-    await set_format(world, FORMAT_STEPS)
-    with pytest.raises(NeedsAttention, match="needs newer coordinators"):
-        await outcome(world, order_of(diary))
-    assert diary.lines == ["paid"]
-    await set_format(world, FORMAT)
-    await world.send("1", "delivered", "done")
-    assert await outcome(world, order_of(diary)) == "done"

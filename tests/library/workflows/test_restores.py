@@ -11,6 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import NeedsAttention, Refused, Run, aiohttp_participant, answer_call, create_table
+from quorumlog._protocol.refusals import WORK_MAY_STAND
 from quorumlog.http import HttpClient, Reply
 from quorumlog.io import LoopIo
 from tests.library.workflows.clients import connected
@@ -139,7 +140,7 @@ async def test_a_refunded_order_is_not_shipped_or_refunded_again(world: World, s
     await cancel(world)
     await assert_held(world, shop.checkout, "its rollback is held")
     await act(world, "release?")
-    assert await outcome(world, shop.checkout) == "rolled back: cancelled"
+    assert await outcome(world, shop.checkout) == f"rolled back: cancelled; {WORK_MAY_STAND}"
     assert shop.ledger == ["charge", "undo charge"]
 
 

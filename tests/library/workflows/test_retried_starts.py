@@ -13,16 +13,13 @@ from typing import Literal, NamedTuple
 import pytest
 from pydantic import BaseModel, Field
 
-from coordinator.api import workers
 from coordinator.execution.removals import remove
 from coordinator.storage import keys, records
-from quorumlog import NeedsAttention, Rejected, Run, Unavailable, answer_call, create_table
+from quorumlog import NeedsAttention, Rejected, Run, answer_call, create_table
 from quorumlog._protocol import starts
-from quorumlog._protocol.entries import FORMAT_DIGESTS
 from quorumlog._protocol.identity import Identity
 from quorumlog.http import Reply
 from quorumlog.workflows.service_client import Call
-from tests.library.workflows.operators import set_format
 from tests.library.workflows.world import Process, World, running, virtually
 
 
@@ -277,19 +274,3 @@ async def test_a_fingerprint_gives_no_result_of_another_service_or_function(worl
 def test_a_function_that_may_accept_the_keyword_gets_it(function) -> None:
     call = Call.of(function, "1", [], {"fingerprint": 7})
     assert (call.arguments, call.fingerprint_hash) == ('[[], {"fingerprint": 7}]', "")
-
-
-@pytest.mark.parametrize("earlier", ["node", "member", "worker"])
-@virtually
-async def test_no_earlier_release_ignores_a_fingerprint(world: World, earlier: str, monkeypatch) -> None:
-    await world.start()
-    if earlier == "node":
-        monkeypatch.delitem(workers._COMMANDS, starts.WITH_FINGERPRINT)
-    elif earlier == "member":
-        await set_format(world, FORMAT_DIGESTS)
-    else:
-        await world.coordinator.workflows.heartbeats.renew("shop", "w", 600_000, {}, "", FORMAT_DIGESTS)
-    async with running(world, echo) as flow:
-        with pytest.raises(Unavailable, match="upgrade"):
-            await flow.run("1", 1, fingerprint="a")
-    assert await world.status("1") is None

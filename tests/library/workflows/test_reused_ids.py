@@ -10,9 +10,7 @@ import pytest
 
 from coordinator.storage import keys
 from quorumlog import NeedsAttention, Refused, RolledBack, Run, answer_call, create_table
-from quorumlog._protocol.entries import FORMAT, FORMAT_CALLS
 from quorumlog.http import Reply
-from tests.library.workflows.operators import set_format
 from tests.library.workflows.world import Process, World, outcome, virtually
 
 
@@ -108,16 +106,3 @@ async def test_a_start_without_a_digest_gets_one(world: World, billing: Billing)
     assert (await world.request("start", json.dumps(start))).status == 200
     with pytest.raises(NeedsAttention, match="its id was used before"):
         await outcome(world, billing.renew, 25)
-
-
-@pytest.mark.parametrize("earlier", ["nobody", "member", "worker", "caller"])
-@virtually
-async def test_a_workflow_gets_no_digest_beside_an_earlier_release(world: World, earlier: str) -> None:
-    """That release would leave it out of its attempts, which would then have another `webhook-id`."""
-    await set_format(world, FORMAT_CALLS if earlier == "member" else FORMAT)
-    known = FORMAT_CALLS if earlier == "worker" else FORMAT
-    await world.coordinator.workflows.heartbeats.renew("shop", "w", 60_000, {}, "", known)
-    start = {"service": "shop", "gid": "1", "function": "renew", "arguments": "[[], {}]", "fingerprint": "f"}
-    start |= {} if earlier == "caller" else {"payload_digest": "11111111"}
-    assert (await world.request("start", json.dumps(start))).status == 200
-    assert (await world.coordinator.get("1")).payload_digest == ("11111111" if earlier == "nobody" else "")

@@ -1,4 +1,4 @@
-"""A scheduled workflow is like any other, also if it was stored without a journal, as by release 0.12.0."""
+"""A scheduled workflow is like any other, also if it was stored without a journal."""
 
 from __future__ import annotations
 
@@ -7,24 +7,27 @@ import asyncio
 import pytest
 
 from coordinator.schedules import Schedule
+from coordinator.storage import workflows
 from quorumlog import RolledBack, Run
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.operators import request
 from tests.library.workflows.world import World, running, until, virtually
+from tests.support.coordinator.without_journal import store_without_journal
 
 
 async def begin(world: World, *, has_journal: bool) -> str:
     """Let a schedule create one workflow while no worker runs, and return its id."""
     await world.start()
     flows = world.coordinator.workflows
+    if not has_journal:
+        await store_without_journal(world.coordinator, workflows.new("1", "shop", "order", "[[], {}]"))
+        return "1"
     await flows.schedules.put("nightly", Schedule("shop", "order", "[[], {}]", "@every 3s", "UTC", "last"))
     await asyncio.sleep(3)
-    object.__setattr__(flows.tools, "outdated_members", lambda: [] if has_journal else ["n2"])
     await flows.schedules.begin_due("shop")
-    object.__setattr__(flows.tools, "outdated_members", list)
     await flows.schedules.pause("nightly", "ada")
     [gid] = flows.index.service("shop").runs
-    assert world.state(gid).has_journal == has_journal
+    assert world.state(gid).has_journal
     return gid
 
 

@@ -64,11 +64,6 @@ class Services:
     shop: str
 
 
-class AlwaysLeads:
-    def is_held(self):
-        return True
-
-
 @asynccontextmanager
 async def coordinator_on(store: Store, ack_barrier: AckBarrier = no_policy) -> AsyncIterator[Coordinator]:
     """Run a coordinator that calls participants on loopback. With QUORUMLOG_TEST_KIND=etcd, its records are
@@ -100,7 +95,7 @@ async def _coordinator_on(kv: KV, ack_barrier: AckBarrier) -> AsyncIterator[Coor
         ack_barrier=ack_barrier,
     )
     try:
-        coordinator = Coordinator(tools, cluster="1", leadership=AlwaysLeads())
+        coordinator = Coordinator(tools, cluster="1", is_leader=lambda: True)
         async with coordinator.running():
             yield coordinator
     finally:

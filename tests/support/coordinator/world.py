@@ -75,6 +75,7 @@ class Node(cluster.Node):
             ).encode()
 
         async def pack_if_allowed() -> None:
+            await coordinator.is_used.wait()
             if world.may_pack:
                 await start_packing()
 

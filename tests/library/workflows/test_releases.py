@@ -1,0 +1,75 @@
+"""A worker that is too far from the coordinator's release gets no lease and no workflow, and says so."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from quorumlog import Rejected, Run
+from quorumlog._protocol.release import RELEASE
+from quorumlog.workflows import worker
+from tests.library.workflows.world import PATIENCE_S, World, running, virtually
+
+SENDER = {"service": "shop", "process": "w1"}
+
+
+async def order(run: Run) -> None:
+    await run.event("go")
+
+
+async def start(world: World) -> str:
+    """Return the kind of answer that the worker gets to a start."""
+    command = {"do": "start", "gid": "1", "function": "order", "arguments": "[[], {}]"}
+    reply = await world.request("batch", json.dumps(SENDER | {"commands": [command]}))
+    return json.loads(reply.text)["answers"][0]["is"]
+
+
+@pytest.mark.parametrize(
+    ("named", "is_served"),
+    [
+        ({}, True),
+        ({"format": 6}, True),
+        ({"release": RELEASE + 1}, True),
+        ({"format": 5}, False),
+        ({"release": RELEASE + 2, "format": 6}, False),
+    ],
+)
+@virtually
+async def test_who_gets_a_lease(world: World, caplog, named: dict[str, int], is_served: bool) -> None:
+    await world.start()
+    poll = json.dumps(SENDER | {"host": "h7", "patience_ms": 5_000, **named})
+    for _ in range(3):
+        reply = await world.request("poll", poll)
+    assert (reply.status, await start(world)) == ((200, "claimed") if is_served else (400, "busy"))
+    if not is_served:
+        assert "the worker w1 of shop on h7 runs release" in reply.text and "install" in reply.text
+        assert caplog.text.count("the worker w1 of shop on h7") == 1
+
+
+@virtually
+async def test_a_lease_from_a_node_of_the_previous_release_does_not_count(world: World) -> None:
+    await world.start()
+    await world.coordinator.workflows.heartbeats.renew("shop", "w1", 5_000, journal_format=5)
+    assert await start(world) == "busy"
+
+
+@virtually
+async def test_a_refused_worker_does_not_start(world: World, monkeypatch) -> None:
+    monkeypatch.setattr(worker, "RELEASE", RELEASE + 2)
+    with pytest.raises(Rejected, match="install quorumlog-client"):
+        async with running(world, order):
+            pytest.fail("it has started")
+
+
+@virtually
+async def test_a_running_worker_reports_it_once_and_does_not_spin(world: World, monkeypatch, caplog) -> None:
+    async with running(world, order):
+        releases, asked = world.coordinator.releases, []
+        check = releases.check_worker
+        monkeypatch.setattr(releases, "check_worker", lambda *args: asked.append(args) or check(*args))
+        monkeypatch.setattr(worker, "RELEASE", RELEASE + 2)
+        await asyncio.sleep(30)
+    assert 1 < len(asked) <= 30 / (PATIENCE_S / 4)
+    assert caplog.text.count("the coordinator refuses this worker: 400: the worker") == 1
