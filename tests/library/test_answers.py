@@ -74,4 +74,4 @@ TEXTS = st.lists(st.sampled_from(PIECES), max_size=3).map("".join)
 def test_escaped_data_is_unchanged_and_a_success_for_every_reader(data: object) -> None:
     text = escape(json.dumps(data))
     assert (json.loads(text), verdict(200, text)) == (data, "SUCCESS")
-    assert not re.search("FAILURE|ONGOING|dtm_result", text), "DTM and earlier releases look for these"
+    assert not re.search("FAILURE|ONGOING|dtm_result", text), "DTM's clients look for these"

@@ -1,6 +1,6 @@
-"""`Identity` decides as release 0.9.0 does, for all combinations of absent, equal and different hashes.
+"""`Identity` decides by fixed rules, for all combinations of absent, equal and different hashes.
 
-Members and services of both run side by side, so the predicates of that release are written out here.
+Stored rows and records depend on these rules, so they are written out here.
 """
 
 from __future__ import annotations

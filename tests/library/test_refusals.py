@@ -30,7 +30,7 @@ def test_the_words_are_those_of_earlier_releases() -> None:
     ("message", "verdict"),
     [
         ("not enough money", {}),
-        (f"{REUSED}: use a new id", REUSE),  # release 0.7.0
+        (f"{REUSED}: use a new id", REUSE),
         (reuse_refusal(OWN, "action", work_stands=True), REUSE | {"work_stands": True}),
         (reuse_refusal(OWN, "try", work_stands=False), REUSE | {"no_work_stands": True}),
         (attempt_refusal(OWN, EARLIER), REUSE | {"work_stands": True, "reported_digest": EARLIER}),
@@ -53,7 +53,7 @@ def test_a_verdict_is_found_however_a_handler_wraps_it(message: str, verdict: di
         (reuse_refusal(OWN, "try", work_stands=False), False, False),
         (reuse_refusal(OWN, "try", work_stands=True), True, True),
         (", ".join(reuse_refusal(OWN, "try", work_stands=each) for each in (False, True)), True, True),
-        (f"{REUSED}: use a new id", True, True),  # release 0.7.0 does not say
+        (f"{REUSED}: use a new id", True, True),  # this form does not say
         (f"too late, after action: {STANDS}", True, True),  # XA
         (BEFORE_RESTORE, True, True),
     ],
