@@ -68,14 +68,14 @@ def test_which_removals_the_changelog_excuses(old: str, is_excused: bool) -> Non
 
 
 def test_only_what_the_manual_shows_is_recorded(tmp_path: Path) -> None:
-    pages = {
-        "README.md": "```python\nShown(a=1)\n```",
-        "ngrpc/README.md": "",
-        "docs/upgrading.md": "`Former`",
-    }
-    for name, text in (pages | {"docs/page.md": "prose `x.quoted()` prose `x --new-flag`"}).items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
+    for folder, name, text in (
+        ("", "README", "```python\nShown(a=1)\n```"),
+        ("ngrpc", "README", ""),
+        ("docs", "page", "prose `x.quoted()` prose `x --new-flag`"),
+        ("docs", "upgrading", "`Former`"),
+    ):
+        (tmp_path / folder).mkdir(exist_ok=True)
+        (tmp_path / folder / f"{name}.md").write_text(text)
     words = manual.words(tmp_path)
     shown = ["raft.Shown", "raft.Shown.quoted(self, b=..., *, a=..., c)"]
     hidden = ["raft.Former", "raft.Hidden.quoted", "raft.Shown.prose", "raft.Shown is caught as Hidden"]
