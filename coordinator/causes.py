@@ -22,7 +22,7 @@ from quorumlog._protocol.redaction import redact
 SUMMARY_CHARACTERS_MAX: Final = 200
 
 _FAILING_STEP: Final = re.compile(r"\S+, (?P<step>.+?): \d+ failures in a row, the last one: (?P<error>\w+)")
-"""How workers report a step that keeps failing, also those of release 0.3.0."""
+"""How workers report a step that keeps failing."""
 _FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
 """The class of an exception, or our own words up to where they quote something."""
 _NUMBER: Final = re.compile(r"\b\d[\d.]*")

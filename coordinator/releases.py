@@ -11,11 +11,12 @@ from typing import Any, Final
 
 from coordinator.errors import BadRequest, IncompatibleNode
 from coordinator.storage.kv import KV, KVUnavailable
-from quorumlog._protocol.entries import FORMAT
 from raft.release import OUTDATED, RELEASE, why_incompatible
 
 logger = logging.getLogger(__name__)
 
+UNNUMBERED_FORMAT: Final = 6
+"""The format of journals that `raft.release.UNNUMBERED` names. A process that names a lower one is older."""
 ALIVE_S: Final = 3.0
 """An executor counts as alive for this long after a heartbeat. While there is work, it sends one every
 0.4 s."""
@@ -26,7 +27,7 @@ LOG_INTERVAL_S: Final = 10.0
 def why_refused(worker: str, release: int, journal_format: int) -> str | None:
     """Return why a worker is too far from this release; None if it is not. 0 is a number that it does not
     name. One that names neither is served, since the protocol requires neither."""
-    return why_incompatible(worker, release or (OUTDATED if 0 < journal_format < FORMAT else 0))
+    return why_incompatible(worker, release or (OUTDATED if 0 < journal_format < UNNUMBERED_FORMAT else 0))
 
 
 class Releases:
@@ -65,7 +66,7 @@ class Releases:
 
     def receive(self, executor: int, heartbeat: Mapping[str, Any]) -> None:
         """Note a heartbeat that has just arrived."""
-        release = heartbeat.get("release") or (OUTDATED if heartbeat.get("format", 0) < FORMAT else 0)
+        release = heartbeat.get("release") or (OUTDATED if heartbeat.get("format", 0) < UNNUMBERED_FORMAT else 0)
         if self._has_caught_up.is_set() and why_incompatible("", release):
             self._incompatible[executor] = release, self._monotonic_s()
 

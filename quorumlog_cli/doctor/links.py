@@ -36,6 +36,7 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         "started yourself: quorumlog fault heal --data-dir DIR",
         Section.FAULTS,
     ),
+    "runs release": ("Give {source} and {target} the same release.", Section.UPGRADE),
     "own certificate": ("Give {source} a certificate that the others accept.", Section.PEER_TLS),
     "certificate": ("Give {target} a certificate that the others accept.", Section.PEER_TLS),
     "no TLS": _SOME_TLS,

@@ -198,7 +198,7 @@ class Reader:
         return int(text, 16)
 
     def _header(self) -> None:
-        """Read the header of etcdctl's output, or a lease in an export of 0.8.0."""
+        """Read the header of etcdctl's output, or the `header` line with which an old export gives a lease."""
         if self._json.peek() != "{":
             self._json.skip()
             return

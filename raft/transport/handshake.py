@@ -313,8 +313,10 @@ class Admission:
             if fault is not None:
                 text = f"{hello.sender:x} is not a member of this cluster, {fault}"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
-        release = hello.release or (OUTDATED if hello.sender in self._outdated else 0)
-        if why := why_incompatible(f"member {hello.name or format(hello.sender, 'x')}", release):
+        who, release = f"member {hello.name or format(hello.sender, 'x')}", hello.release
+        if not release and hello.sender in self._outdated:
+            who, release = f"according to what it last published, {who}", OUTDATED
+        if why := why_incompatible(who, release):
             return HandshakeReply(pb.REFUSAL_PROTOCOL_VERSION, f"{why}. {UPGRADE_TOGETHER}")
         if not self._check_peer(hello.sender, hello.incarnation):
             return HandshakeReply(pb.REFUSAL_INCARNATION, _OTHER_DISK_ADVICE)
