@@ -24,8 +24,10 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
 from bench import runner
-from kvstore import ApiContext, GrpcServer, Store, build_methods
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
+from kvstore.server import ApiContext, build_methods
+from kvstore.server.grpc_server import GrpcServer
+from kvstore.store import Store
 from quorumlog_server.compiled import missing_modules
 from raft import Node, NodeConfig, members_at
 from tests.support.ports import free_ports

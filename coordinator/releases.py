@@ -66,7 +66,9 @@ class Releases:
 
     def receive(self, executor: int, heartbeat: Mapping[str, Any]) -> None:
         """Note a heartbeat that has just arrived."""
-        release = heartbeat.get("release") or (OUTDATED if heartbeat.get("format", 0) < UNNUMBERED_FORMAT else 0)
+        release = heartbeat.get("release") or (
+            OUTDATED if heartbeat.get("format", 0) < UNNUMBERED_FORMAT else 0
+        )
         if self._has_caught_up.is_set() and why_incompatible("", release):
             self._incompatible[executor] = release, self._monotonic_s()
 

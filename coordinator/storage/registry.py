@@ -16,9 +16,12 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import unquote
 
-from kvstore import ApiError, StateError, Store, split_stored
+from kvstore.errors import ApiError
 from kvstore.key_ranges import prefix_range
+from kvstore.mvcc.keys import split_stored
 from kvstore.registry import instances_from, is_address, prefix_of
+from kvstore.storage.errors import StateError
+from kvstore.store import Store
 
 INSTANCES_MAX: Final = 1000
 """The most instances of a service that are read. Each call to the service reads all of them."""

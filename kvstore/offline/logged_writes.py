@@ -23,7 +23,8 @@ from kvstore.mvcc.sessions import ID_BYTES, split_tags
 from kvstore.pb import rpc_pb2
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PutsRequest, SessionCommand, TxnsRequest, WritesRequest
-from raft import Inspection, LoggedCommand, logged_commands
+from raft import Inspection
+from raft.internal import LoggedCommand, logged_commands
 
 _TARGETS: Final[Mapping[int, tuple[Target, str]]] = {
     rpc_pb2.Compare.VALUE: ("value", "value"),

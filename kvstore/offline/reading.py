@@ -14,18 +14,8 @@ from types import MappingProxyType
 from typing import Any, Final, NoReturn
 
 from kvstore.errors import DISK_FULL
-from raft import (
-    AckCounters,
-    AckRequest,
-    AckStats,
-    AckView,
-    Inspection,
-    MemberInfo,
-    NodeId,
-    ReplayedLog,
-    logged_members,
-    logged_membership,
-)
+from raft import AckRequest, Inspection, MemberInfo, NodeId, ReplayedLog
+from raft.internal import AckCounters, AckStats, AckView, logged_members, logged_membership
 
 _NOTHING: Final[Mapping[int, Any]] = MappingProxyType({})
 

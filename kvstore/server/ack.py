@@ -28,15 +28,11 @@ from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext
 from kvstore.server.published import change_published
 from raft import (
-    LABELS_MAX,
-    WAIT_BUCKETS_MS,
     AckPolicy,
     AckRequirement,
     AckSettings,
     AckStage,
     AckState,
-    AckStats,
-    AckView,
     ChangeRefusal,
     ChangeRefused,
     LabelRule,
@@ -44,9 +40,15 @@ from raft import (
     RaftError,
     WaitPoint,
     WriteFate,
+)
+from raft.internal import (
+    LABELS_MAX,
+    WAIT_BUCKETS_MS,
+    AckStats,
+    AckView,
     check_label,
-    impossible,
     judge,
+    unsatisfiable_reasons,
 )
 
 logger = logging.getLogger(__name__)
@@ -185,7 +187,7 @@ class AckService:
             if error.refusal is ChangeRefusal.NOTHING_TO_DO:
                 return
             membership = context.replica.acks.membership
-            lacking = impossible(wanted, membership) if wanted is not None else ()
+            lacking = unsatisfiable_reasons(wanted, membership) if wanted is not None else ()
             if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE and lacking:
                 text = f"etcdserver: no such ack policy with these members: {'; '.join(lacking)}"
                 there = sorted({f"{name}={value}" for _, pairs in membership.labels for name, value in pairs})

@@ -23,19 +23,8 @@ from kvstore.pb.rpc_pb2 import (
     PutRequest,
 )
 from kvstore.server.calls import Call
-from raft import (
-    ACK_REPLICAS_MAX,
-    TIMEOUT_MS_MAX,
-    AckedResult,
-    AckRequest,
-    AckRequirement,
-    AckStage,
-    AckState,
-    AckView,
-    LeaderAck,
-    PolicyUnmet,
-    impossible,
-)
+from raft import AckedResult, AckRequest, AckRequirement, AckStage, AckState, LeaderAck, PolicyUnmet
+from raft.internal import ACK_REPLICAS_MAX, TIMEOUT_MS_MAX, AckView, unsatisfiable_reasons
 
 ACK_KEY: Final = "x-ack"
 """Its only value is `leader`."""
@@ -111,7 +100,7 @@ def check_possible(request: AckRequest, view: AckView) -> None:
     if request.replicas:
         requirement = view.settings.policy.requirement
         asked = AckRequirement(request.replicas, counts_learners=requirement.counts_learners)
-        lacking = impossible(asked, view.membership)
+        lacking = unsatisfiable_reasons(asked, view.membership)
         if lacking:
             raise _bad(f"metadata {REPLICAS_KEY}: {'; '.join(lacking)}")
 

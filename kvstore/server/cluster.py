@@ -41,14 +41,8 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server.ack_metadata import refuse_ack_options
 from kvstore.server.calls import Call, Method
 from kvstore.server.context import ApiContext
-from raft import (
-    ChangeRefusal,
-    ChangeRefused,
-    RaftError,
-    address_of,
-    bootstrap,
-    check_peer_urls,
-)
+from raft import ChangeRefusal, ChangeRefused, RaftError, bootstrap
+from raft.internal import address_of, check_peer_urls
 
 logger = logging.getLogger(__name__)
 

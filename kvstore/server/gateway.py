@@ -124,7 +124,7 @@ _FROM_BROWSER: Final = "requests from web pages are refused: this one has an Ori
 
 
 class JsonCall:
-    """Implements `kvstore.Call`."""
+    """Implements `kvstore.server.Call`."""
 
     is_json = True
 

@@ -156,7 +156,7 @@ def _bump(revision: int, given: int | None) -> int:
 
 
 def _warning(stopped: Stopped, name: str, report: str) -> list[str]:
-    from raft import logged_members
+    from raft.internal import logged_members
 
     assert stopped.found.directory is not None
     own_id = stopped.found.directory.identity.node_id

@@ -14,7 +14,8 @@ import textwrap
 from collections.abc import Iterable
 from typing import Any, Final
 
-from kvstore import StateError, shown_with_tls
+from kvstore.server import shown_with_tls
+from kvstore.storage.errors import StateError
 from quorumlog._standard_error import queue_standard_error
 from quorumlog_cli.console.exits import complain
 from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
@@ -23,7 +24,8 @@ from quorumlog_server.log_lines import LineFormatter, log_to_standard_error
 from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
 from quorumlog_server.member.process import EXIT_FATAL, MemberProcess
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
-from raft import ConfigError, CopyOfMember, InvariantViolation, MemberRemoved, RaftError
+from raft import ConfigError, CopyOfMember, MemberRemoved, RaftError
+from raft.internal import InvariantViolation
 
 logger = logging.getLogger("quorumlog.serve")
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 REPLICAS_MAX: Final = 255
-"""raft.ACK_REPLICAS_MAX, copied so that a usage error need not wait for an import."""
+"""raft.internal.ACK_REPLICAS_MAX, copied so that a usage error need not wait for an import."""
 
 
 def replicas(text: str) -> int:

@@ -198,7 +198,7 @@ class Reader:
         return int(text, 16)
 
     def _header(self) -> None:
-        """Read the header of etcdctl's output, or the `header` line with which an old export gives a lease."""
+        """Read the header of etcdctl's output, or the `header` line of a lease in an old export."""
         if self._json.peek() != "{":
             self._json.skip()
             return

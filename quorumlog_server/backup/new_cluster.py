@@ -34,7 +34,8 @@ from quorumlog_server.backup.stopped_member import Stopped
 from quorumlog_server.files.interrupted import IDENTITY, KEPT_PREFIX, NEW
 from quorumlog_server.files.restored_note import read_recovery
 from quorumlog_server.ids import NO_TOKEN, member_id
-from raft import InitialMember, StorageError, logged_members, logged_membership, sync_path
+from raft import InitialMember, StorageError, sync_path
+from raft.internal import logged_members, logged_membership
 
 WORK_PREFIX: Final = "new-cluster-"
 _LOG: Final = "log"

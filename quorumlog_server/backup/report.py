@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.snapshots.backup import SnapshotHeader
-from raft import AckPolicy, Membership, NodeId, OnTimeout, impossible
+from raft import AckPolicy, Membership, NodeId, OnTimeout
+from raft.internal import unsatisfiable_reasons
 
 BUMP_MIN: Final = 1_000_000_000
 _YEAR_2026_S: Final = 1_767_225_600
@@ -112,7 +113,7 @@ class Survivor(NamedTuple):
         policy = old.ack.policy
         # A joint configuration ends by itself, and its leader may be a member that does not count.
         is_enforced = policy.on_timeout is OnTimeout.FAIL and not old.is_joint
-        return is_enforced and bool(impossible(policy.requirement, others))
+        return is_enforced and bool(unsatisfiable_reasons(policy.requirement, others))
 
     def _required_site(self) -> Set[NodeId]:
         """Return members that share a label with this one, and of which every write needed one; or none."""

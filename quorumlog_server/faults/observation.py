@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from kvstore.store import Store
 from quorumlog_server.entry_descriptions import describe
-from raft import LogIndex, Node, NodeStatus, policy_index
+from raft import LogIndex, Node, NodeStatus
+from raft.internal import policy_index
 
 OLDEST_ENTRIES_MAX: Final = 8
 NEWEST_ENTRIES_MAX: Final = 48

@@ -28,10 +28,10 @@ from contextlib import AsyncExitStack, closing, suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from kvstore import Store
 from kvstore.replica import ReplicaMember
 from kvstore.storage.leveldb import directory_bytes, wipe
 from kvstore.storage.slots import all_slots
+from kvstore.store import Store
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member.certificates import transport_options
 from quorumlog_server.monitoring.aside import Cause
@@ -42,12 +42,11 @@ from raft import (
     DescribeFailed,
     Inspection,
     Node,
-    address_of,
     bootstrap,
     describe_cluster,
     inspect_directory,
-    logged_members,
 )
+from raft.internal import address_of, logged_members
 
 logger = logging.getLogger("quorumlog.serve")
 

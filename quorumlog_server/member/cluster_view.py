@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import Final
 
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
-from kvstore import ApiContext
 from kvstore.errors import LOG_STALLED, RECOVERING
 from kvstore.pb.ack_pb2 import AckHealth
-from kvstore.server import ack_status
+from kvstore.server import ApiContext, ack_status
 from kvstore.server.room import reason
-from raft import AckView, Direction, FaultyTransport, Node, NodeId, NodeStatus, RaftError, judge
+from raft import Direction, FaultyTransport, Node, NodeId, NodeStatus, RaftError
+from raft.internal import AckView, judge
 
 REPORT_S_MAX: Final = 1.0
 """How long a follower waits for the leader's report. It may be cut off, and not have noticed yet."""

@@ -7,8 +7,8 @@ import os
 from collections.abc import Iterator
 from functools import partial
 
-from kvstore import Store
 from kvstore.errors import ApiError
+from kvstore.store import Store
 from quorumlog_server.faults.client import COMPACT_TIMEOUT_S, SOCKET_NAME
 from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
 from quorumlog_server.faults.observation import observe

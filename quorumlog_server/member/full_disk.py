@@ -20,8 +20,8 @@ from contextlib import contextmanager, suppress
 from glob import escape, glob
 from typing import Final
 
-from kvstore import ApiContext, ApiSettings
 from kvstore.offline.reading import ReadingReplica
+from kvstore.server import ApiContext, ApiSettings
 from kvstore.server.room import Shortage
 from quorumlog_server.backup.stopped_member import stopped_member
 from quorumlog_server.files.disk_reserve import DiskReserve, free_bytes

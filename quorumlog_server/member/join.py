@@ -23,7 +23,8 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore import Store, shown_with_tls
+from kvstore.server import shown_with_tls
+from kvstore.store import Store
 from quorumlog_server.files import set_aside
 from quorumlog_server.files.restored_note import forget_base, read_base, write_base
 from quorumlog_server.files.volume import Volume
@@ -40,9 +41,9 @@ from raft import (
     InitialMember,
     NodeId,
     StorageError,
-    address_of,
     bootstrap,
 )
+from raft.internal import address_of
 
 logger = logging.getLogger("quorumlog.serve")
 

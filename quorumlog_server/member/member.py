@@ -11,8 +11,9 @@ import logging
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 
-from kvstore import StateError, build_methods
+from kvstore.server import build_methods
 from kvstore.server.http import StoreHttpServer
+from kvstore.storage.errors import StateError
 from ngrpc.tls import server_credentials
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member import full_disk

@@ -9,8 +9,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from kvstore import StateError, StateRepair, StateWorkStopped, Store
-from kvstore.store import open_provisionally
+from kvstore.storage.errors import StateError, StateWorkStopped
+from kvstore.store import Store, open_provisionally
+from kvstore.tasks.state_repair import StateRepair
 from quorumlog_server.files import second_cluster
 from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.member.certificates import transport_options

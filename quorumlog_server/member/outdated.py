@@ -10,8 +10,9 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from kvstore import StateError, Store
 from kvstore.errors import ApiError
+from kvstore.storage.errors import StateError
+from kvstore.store import Store
 
 JOURNAL_FORMAT_MIN: Final = 6
 """What the previous release publishes. A coordinator with less would misread today's workflows."""

@@ -23,7 +23,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
-from kvstore import LeaseExpiry, publish_labels
+from kvstore.tasks.lease_expiry import LeaseExpiry
+from kvstore.tasks.publication import publish_labels
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member import full_disk
 from quorumlog_server.member.certificates import check_certificates
@@ -35,7 +36,8 @@ from quorumlog_server.member.ports import explain_to_probes, listen_for_probes, 
 from quorumlog_server.member.rejoin import delete_outdated
 from quorumlog_server.member.run import EndedEarly, Run
 from quorumlog_server.member.tasks import compact, publish, run_coordinator, watch_space
-from raft import DataDirectory, LogStalled, address_of, bootstrap, check_can_listen
+from raft import DataDirectory, LogStalled, bootstrap
+from raft.internal import address_of, check_can_listen
 
 
 async def start_parts(run: Run) -> None:

@@ -10,18 +10,11 @@ from typing import Final
 
 import ngrpc
 from coordinator import RECORDS_PREFIX
-from kvstore import (
-    ApiContext,
-    ApiSettings,
-    GrpcServer,
-    GrpcServerSettings,
-    Store,
-    build_methods,
-    shown_with_tls,
-)
-from kvstore.server import AnyMethod
+from kvstore.server import AnyMethod, ApiContext, ApiSettings, build_methods, shown_with_tls
 from kvstore.server.client_port import ClientPort
+from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
 from kvstore.server.http import Handler, StoreHttpServer
+from kvstore.store import Store
 from ngrpc.tls import server_credentials
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
@@ -33,7 +26,8 @@ from quorumlog_server.monitoring.unready import answer_unready
 from quorumlog_server.release import release
 from quorumlog_server.settings.addresses import is_https
 from quorumlog_server.settings.flags import ServeConfig
-from raft import DataDirectory, ListenError, Node, address_of
+from raft import DataDirectory, ListenError, Node
+from raft.internal import address_of
 
 logger = logging.getLogger("quorumlog.serve")
 

@@ -34,17 +34,8 @@ from quorumlog_server.member.certificates import transport_options
 from quorumlog_server.member.join import empty_member, take_place
 from quorumlog_server.member.waiting import RETRY_INTERVAL_S, Waiting
 from quorumlog_server.settings.flags import ServeConfig
-from raft import (
-    NO_NODE,
-    MemberRemoved,
-    Node,
-    NodeId,
-    RaftError,
-    address_of,
-    bootstrap,
-    inspect_directory,
-    logged_members,
-)
+from raft import NO_NODE, MemberRemoved, Node, NodeId, RaftError, bootstrap, inspect_directory
+from raft.internal import address_of, logged_members
 
 logger = logging.getLogger("quorumlog.serve")
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
-from kvstore import StateError
 from kvstore.errors import SERVER_STOPPED, ApiError
+from kvstore.storage.errors import StateError
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member.aside import SteppedAside
 from quorumlog_server.member.host import Host

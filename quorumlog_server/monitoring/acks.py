@@ -9,10 +9,10 @@ from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from kvstore import ApiContext
-from kvstore.server import ack_status
+from kvstore.server import ApiContext, ack_status
 from quorumlog_server.monitoring.metrics import counter, gauge
-from raft import WAIT_BUCKETS_MS, AckState, AckStats
+from raft import AckState
+from raft.internal import WAIT_BUCKETS_MS, AckStats
 
 _PREFIX: Final = "quorumlog_ack_"
 _COUNTERS: Final = {

@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
-from kvstore import ApiContext, ApiError, StateError
-from kvstore.errors import LEARNER_UNSUPPORTED, from_raft
+from kvstore.errors import LEARNER_UNSUPPORTED, ApiError, from_raft
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.server import alarms
+from kvstore.server import ApiContext, alarms
 from kvstore.server.differences import differences
+from kvstore.storage.errors import StateError
 from raft import RaftError
 
 KEY: Final = b"health"

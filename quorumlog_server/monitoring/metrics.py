@@ -18,14 +18,17 @@ from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore import ApiContext, GrpcServer, Store
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
+from kvstore.server import ApiContext
+from kvstore.server.grpc_server import GrpcServer
 from kvstore.server.version import etcd_version
+from kvstore.store import Store
 from quorumlog._standard_error import lost_lines
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
 from quorumlog_server.monitoring.outsiders import outsider_metrics
-from raft import BOUNDS_S, Durations, Node
+from raft import Node
+from raft.internal import BOUNDS_S, Durations
 
 if TYPE_CHECKING:
     from kvstore.server.gate import Calls

@@ -13,7 +13,8 @@ from http import HTTPStatus
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from kvstore import ApiContext, GrpcServer
+from kvstore.server import ApiContext
+from kvstore.server.grpc_server import GrpcServer
 from kvstore.server.http import StoreHttpServer
 from kvstore.server.version import ETCD_SERIES, etcd_version
 from ngrpc.addresses import listening_sockets
@@ -29,7 +30,8 @@ from quorumlog_server.monitoring.health import CheckId, Health
 from quorumlog_server.monitoring.unready import health_json
 from quorumlog_server.release import release
 from quorumlog_server.settings.addresses import is_https
-from raft import ListenError, Node, address_of
+from raft import ListenError, Node
+from raft.internal import address_of
 
 if TYPE_CHECKING:
     from coordinator.coordinator import Coordinator

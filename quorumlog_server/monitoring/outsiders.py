@@ -7,7 +7,8 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from raft import OutsiderKind, TransportStats
+from raft import OutsiderKind
+from raft.internal import TransportStats
 
 OUTSIDER: Final = "quorumlog_peer_outsider"
 OUTSIDER_LABELS: Final = ("kind", "member_id", "address")

@@ -12,7 +12,8 @@ from ngrpc.restrictions import UNRESTRICTED, Restrictions
 from quorumlog_server.ids import member_id
 from quorumlog_server.settings.sources import Option
 from quorumlog_server.settings.tls_restrictions import CLIENT_OPTIONS, PEER_OPTIONS
-from raft import NO_NODE, InitialMember, NodeId, address_of
+from raft import NO_NODE, InitialMember, NodeId
+from raft.internal import address_of
 
 _Parse: TypeAlias = Callable[[str, str], tuple[str, ...]]
 """Takes the name of the setting and its text."""

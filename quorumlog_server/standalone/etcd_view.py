@@ -28,7 +28,8 @@ from kvstore.client import (
     Txn,
 )
 from kvstore.errors import AUTH_FAILED, NO_SPACE
-from raft import ConfigError, address_of
+from raft import ConfigError
+from raft.internal import address_of
 
 logger = logging.getLogger("quorumlog.coordinator")
 

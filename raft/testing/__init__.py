@@ -17,32 +17,8 @@ check any other run that reports its events to them.
 """
 
 from raft.testing.check import CheckFailed, check
-from raft.testing.checkers.cluster import Cluster
-from raft.testing.checkers.invariants import Violation
-from raft.testing.checkers.linearizability import AnswerChecker
-from raft.testing.faults.profile import CoreSettings, NetworkFaults, Profile, draw_profile
-from raft.testing.simulator import STEPS, Result, Simulation, run_seed
-from raft.testing.world.clock import TICK, VirtualClock
-from raft.testing.world.disk import PowerCut, PowerCutDisk
-from raft.testing.world.network import VirtualNetwork
 
 __all__ = [
-    "STEPS",
-    "TICK",
-    "AnswerChecker",
     "CheckFailed",
-    "Cluster",
-    "CoreSettings",
-    "NetworkFaults",
-    "PowerCut",
-    "PowerCutDisk",
-    "Profile",
-    "Result",
-    "Simulation",
-    "Violation",
-    "VirtualClock",
-    "VirtualNetwork",
     "check",
-    "draw_profile",
-    "run_seed",
 ]

@@ -6,8 +6,9 @@ import asyncio
 from contextlib import closing
 from pathlib import Path
 
-from kvstore import CommandKind, Store, encode_command
+from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.store import Store
 from raft import Command
 
 

@@ -12,14 +12,18 @@ from pathlib import Path
 import pytest
 
 import raft
-from kvstore import ApiSettings, publish_member
 from kvstore.client import AckSettings, Client, RequestRefused
+from kvstore.server import ApiSettings
+from kvstore.tasks.publication import publish_member
 from quorumlog_cli.commands.ack import explain_policy
 from quorumlog_cli.console.ack_options import REPLICAS_MAX
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
-from raft import AckedResult, AckState, AckView, MemberAcks, PolicyUnmet, WriteFate
+from raft import AckedResult, AckState, PolicyUnmet, WriteFate
+from raft.core.acks.policy import AckView
+from raft.core.messages import MemberAcks
 from raft.core.types import Membership
+from raft.internal import ACK_REPLICAS_MAX, WAIT_BUCKETS_MS
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.kvstore.replicas import LocalMember, LocalServer, LocalStatus
 
@@ -69,7 +73,7 @@ def test_the_policy_can_be_set_shown_and_removed(server: LocalServer, endpoint: 
     assert ["abc", "one", "leader", "-", "yes", "90", "-", "0", "-", "-"] in lines
     assert ["b", "-", "follower", "-", "no", "60", "-", "0", "-", "-"] in lines
     buckets = [line[0] for line in lines if line and line[0].startswith("wait_histogram_")]
-    assert buckets == [*(f"wait_histogram_le_{ms}ms" for ms in raft.WAIT_BUCKETS_MS), "wait_histogram_more"]
+    assert buckets == [*(f"wait_histogram_le_{ms}ms" for ms in WAIT_BUCKETS_MS), "wait_histogram_more"]
     found = json.loads(ok(quorumlog("ack", "show", "-o", "json", endpoints=endpoint)))
     assert found["policy"]["rules"] == ["zone=dr:1", "zone:2"] and found["state"] == "sync"
     assert found["counters"][endpoint]["yes_tx"] == 41 and not found["members"][0]["is_heard"]
@@ -161,7 +165,7 @@ async def test_a_number_outside_the_range_of_its_field_is_refused() -> None:
 
 
 def test_the_most_replicas_are_those_of_the_library() -> None:
-    assert REPLICAS_MAX == raft.ACK_REPLICAS_MAX
+    assert REPLICAS_MAX == ACK_REPLICAS_MAX
 
 
 def test_a_policy_above_the_number_of_members_is_refused(server: LocalServer, endpoint: str) -> None:

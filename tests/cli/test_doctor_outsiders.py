@@ -12,7 +12,8 @@ from quorumlog_cli.doctor.findings import Section
 from quorumlog_cli.doctor.outsiders import reported_outsiders
 from quorumlog_server.monitoring.metrics import as_text
 from quorumlog_server.monitoring.outsiders import outsider_metrics
-from raft import OutsiderKind, TransportStats
+from raft import OutsiderKind
+from raft.transport.interface import TransportStats
 from tests.cli.observations import MEMBERS, seen
 
 

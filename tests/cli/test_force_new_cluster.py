@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvstore import CommandKind, encode_command
+from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.main import main
 from quorumlog_server.backup import new_cluster, space

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import ApiSettings
 from kvstore.client import Delete, Put, SyncClient, Txn
 from kvstore.key_ranges import RESERVED_PREFIX
 from kvstore.mvcc import deletes
+from kvstore.server import ApiSettings
 from raft import PolicyUnmet
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.cluster.cluster import LocalCluster

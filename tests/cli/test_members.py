@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import publish_member
+from kvstore.tasks.publication import publish_member
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalMember, LocalServer, LocalStatus

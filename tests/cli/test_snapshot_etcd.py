@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Store
+from kvstore.store import Store
 from quorumlog_cli.console import progress
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from tests.cli.backups import snapshot_file

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from kvstore import Store
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.store import Store
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_cli.cluster import operations, probe
 from quorumlog_cli.main import main

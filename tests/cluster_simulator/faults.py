@@ -7,8 +7,8 @@ import math
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 
-from kvstore import StateError
 from kvstore.client import AckSettings, ClientError
+from kvstore.storage.errors import StateError
 from raft import LogStalled
 from tests.cluster_simulator.cluster import eventually
 from tests.cluster_simulator.loads import ALL_FAULTS, CUTS, PROCESSES, THIN_BYTES_PER_S

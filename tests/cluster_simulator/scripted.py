@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from functools import partial
 from threading import Thread
 
-from kvstore import StateError
+from kvstore.storage.errors import StateError
 from quorumlog_cli.commands.force_new_cluster import _force
 from raft import RaftError
 from tests.cluster_simulator.world.world import World

@@ -19,7 +19,7 @@ import zlib
 from contextlib import contextmanager
 from random import Random
 
-from raft.testing import Result
+from raft.testing.simulator import Result
 from tests.cluster_simulator.availability import check_available, lone_client
 from tests.cluster_simulator.clients import unretried
 from tests.cluster_simulator.clients.acks import acked_writes

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from coordinator.participants import AllowList, Participants, Request
 from coordinator.transaction import Result
-from kvstore import Store
+from kvstore.store import Store
 from quorumlog import (
     Coordinator,
     Message,

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from coordinator.acks import Ack
-from kvstore import Store
+from kvstore.store import Store
 from quorumlog import (
     Refused,
     Saga,

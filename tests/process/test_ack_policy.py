@@ -12,7 +12,8 @@ import time
 import pytest
 
 from kvstore.pb import ack_pb2
-from raft import address_of, describe_cluster
+from raft import describe_cluster
+from raft.transport.address import address_of
 from tests.cluster_simulator.scripted import on_virtual_time
 from tests.process.conftest import MakeCluster
 from tests.support.cluster.ack_client import AckClient, Told

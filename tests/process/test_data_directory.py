@@ -14,9 +14,9 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from kvstore import Store
 from kvstore.mvcc.keys import LATEST
 from kvstore.pb import rpc_pb2
+from kvstore.store import Store
 from quorumlog_cli.history.rpc import Rpc
 from raft.storage.record import FRAME_BYTES, MAGIC
 from tests.cluster_simulator.scripted import on_virtual_time

@@ -13,15 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Store
 from kvstore.client import Client, ClientError
+from kvstore.store import Store
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.examination import examine
 from quorumlog_server.files import disk_reserve
 from quorumlog_server.member import aside
 from quorumlog_server.member.aside import Own, Step, next_step
 from quorumlog_server.monitoring.aside import Cause
-from raft import ClusterDescription, DescribedMember
+from raft import ClusterDescription
+from raft.transport.interface import DescribedMember
 from tests.support.cluster.cluster import wait_until
 from tests.support.members import config_for, running, served
 from tests.support.ports import free_port

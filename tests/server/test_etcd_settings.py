@@ -11,8 +11,8 @@ from ssl import TLSVersion
 
 import pytest
 
-from kvstore import AutoCompaction
 from kvstore.server.grpc_server import GrpcServerSettings
+from kvstore.tasks.auto_compaction import AutoCompaction
 from ngrpc.restrictions import Restrictions
 from quorumlog_cli.main import build_parser
 from quorumlog_server.member.data_directory import open_directory

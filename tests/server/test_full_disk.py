@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from kvstore import StateFailed
 from kvstore.client import Client, ClientError
+from kvstore.storage.errors import StateFailed
 from quorumlog_server.files import disk_reserve
 from quorumlog_server.member import full_disk, node
 from quorumlog_server.member.member import Member

@@ -26,9 +26,9 @@ from raft import (
     SecondCluster,
     StorageError,
     TransportOptions,
-    address_of,
 )
 from raft.bootstrap import EmptyMemberTransport
+from raft.transport.address import address_of
 from raft.transport.interface import JoinRequest
 from tests.cluster_simulator.cluster import enable_authentication
 from tests.cluster_simulator.scripted import force_new_cluster, simulated, unsupervised

@@ -9,8 +9,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore import ApiContext, Store, publish_member
+from kvstore.server import ApiContext
+from kvstore.store import Store
 from kvstore.tasks import publication
+from kvstore.tasks.publication import publish_member
 from quorumlog_server.files import set_aside
 from quorumlog_server.member import rejoin
 from raft import DescribeFailed, NotLeader, TransportOptions

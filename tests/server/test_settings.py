@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import AutoCompaction
+from kvstore.tasks.auto_compaction import AutoCompaction
 from quorumlog_cli.commands.tx.options import COORDINATOR_VARIABLE, TOKEN_VARIABLE
 from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE
 from quorumlog_server.environment import unknown_variables

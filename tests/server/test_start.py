@@ -16,10 +16,10 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvstore import ApiContext
 from kvstore.client import Client, RequestRefused
 from kvstore.errors import SERVER_STOPPED
 from kvstore.mvcc.keys import INDEX
+from kvstore.server import ApiContext
 from kvstore.storage import migrations
 from kvstore.storage.leveldb import mark_corrupt
 from quorumlog_cli.commands import serve

@@ -10,9 +10,9 @@ from unittest import mock
 
 import pytest
 
-from kvstore import CommandKind
 from kvstore.client import AckSettings, AckWish, Client, ClientError, HistoryCompacted, LeaseLost, PolicyUnmet
 from kvstore.client.connection import Method
+from kvstore.commands import CommandKind
 from kvstore.pb import lock_pb2, rpc_pb2
 from ngrpc import ServerContext
 from quorumlog_cli.doctor.acks import diagnose_acks

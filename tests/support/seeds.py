@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from raft.testing import Result
+from raft.testing.simulator import Result
 from tests.support import ROOT
 from tests.support.last_hits import last_hit_first, note_hit
 

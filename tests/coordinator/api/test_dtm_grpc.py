@@ -26,7 +26,7 @@ from coordinator.errors import BadRequest
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable
 from coordinator.transaction import CallKey
-from kvstore import Store
+from kvstore.store import Store
 from quorumlog._protocol.fingerprints import hash_fingerprint
 from tests.support.coordinator.acks import DEGRADED, UNMET
 from tests.support.coordinator.guarded import TOKENS

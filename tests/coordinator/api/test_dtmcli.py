@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestServer
 from dtmcli import msg, saga, utils
 
 from coordinator.api import read_tokens
-from kvstore import Store
+from kvstore.store import Store
 from tests.support.coordinator.real import (
     Called,
     Services,

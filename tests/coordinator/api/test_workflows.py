@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
-from kvstore import Store
+from kvstore.store import Store
 from quorumlog import Refused, Rejected, RolledBack, Run, Schedule, Stopped, Workflows
 from tests.support.coordinator.real import coordinator_on
 from tests.support.coordinator.serving import SETTINGS, ApiServer

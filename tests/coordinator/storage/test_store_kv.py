@@ -20,8 +20,9 @@ from coordinator.storage.store_kv import (
     SHARING_BYTES_MAX,
     StoreKV,
 )
-from kvstore import CommandKind, Store, encode_command
+from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest, TxnResponse
+from kvstore.store import Store
 from raft import OutcomeUnknown, Overloaded
 from tests.support.kvstore.replicas import LocalReplica
 from tests.support.virtual_loop import virtually

@@ -6,9 +6,9 @@ import grpc
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from kvstore import build_methods
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseCommand
+from kvstore.server import build_methods
 from kvstore.server.access_rules import RULES
 from kvstore.server.calls import Method
 from kvstore.server.gateway import ROUTES

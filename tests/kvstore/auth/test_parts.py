@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore import ApiContext, ApiSettings
 from kvstore.auth import commands, passwords, tokens
 from kvstore.auth.permissions import ROOT_PERMISSIONS, KeySet, Permissions
 from kvstore.auth.state import Auth
@@ -20,6 +19,7 @@ from kvstore.errors import ApiError
 from kvstore.mvcc.keys import FORMAT_WITH_AUTH, Span
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
+from kvstore.server import ApiContext, ApiSettings
 from kvstore.server.access_rules import put_rule, range_rule
 from kvstore.store import Store
 from raft import Command

@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
-from kvstore import ApiContext, GrpcServer, GrpcServerSettings, build_methods
 from kvstore.client import Client, RequestRefused, Unavailable
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.server import ApiContext, build_methods
+from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
 

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore import ApiSettings
 from kvstore.client import (
     AckReport,
     Client,
@@ -28,6 +27,7 @@ from kvstore.client import (
     prefix_range,
 )
 from kvstore.key_ranges import RESERVED_PREFIX
+from kvstore.server import ApiSettings
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.users import APP_PASSWORD, ROOT_PASSWORD, etcdctl, require_login

@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Store, build_methods
-from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.errors import TOO_MANY_REQUESTS, ApiError
 from kvstore.mvcc import answer_limits
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
-from kvstore.server import answer
+from kvstore.server import ApiContext, answer, build_methods
+from kvstore.store import Store
 from tests.support.kvstore.helpers import DEADLINE_S, everything, fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore import ApiError, Store, accelerated
+from kvstore import accelerated
 from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import CommandKind
-from kvstore.errors import INVALID_COMMAND
+from kvstore.errors import INVALID_COMMAND, ApiError
 from kvstore.mvcc import ranges, txn
 from kvstore.mvcc.deletes import delete
 from kvstore.mvcc.keys import EVENT, META
@@ -28,6 +28,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.slices import run_at_once
+from kvstore.store import Store
 from kvstore.validation import check_delete_range, check_put, check_range, check_txn
 from raft import Command
 from tests.kvstore import strategies

@@ -8,11 +8,11 @@ from unittest import mock
 
 import pytest
 
-from kvstore import Store
 from kvstore.auth.checked import Precondition, only_if, was_skipped
 from kvstore.mvcc import exact_ranges, known_keys
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from kvstore.store import Store
 from raft import Command
 from tests.support.kvstore.helpers import fill, needs_key_index
 from tests.support.kvstore.replicas import command_of

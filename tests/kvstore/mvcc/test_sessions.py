@@ -8,15 +8,15 @@ from struct import pack
 
 import pytest
 
-from kvstore import ApiError, Store
 from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind, encode_command
-from kvstore.errors import INVALID_COMMAND, KEY_NOT_FOUND, SESSION_EXPIRED
+from kvstore.errors import INVALID_COMMAND, KEY_NOT_FOUND, SESSION_EXPIRED, ApiError
 from kvstore.mvcc import sessions
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
 from kvstore.mvcc.sessions import STORED_TRAILER, in_sessions
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.results import DeferredDelete
+from kvstore.store import Store
 from raft import Command
 
 

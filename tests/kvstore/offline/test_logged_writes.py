@@ -15,8 +15,9 @@ from kvstore.offline.logged_writes import read_log
 from kvstore.pb import rpc_pb2
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
-from raft import DataDirectory, InitialMember, inspect_directory, logged_commands
+from raft import DataDirectory, InitialMember, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState
+from raft.runtime.offline_log import logged_commands
 from raft.storage import open_log
 from tests.support.raft.logs import SMALL, change, make_append, voters, write
 

@@ -10,7 +10,6 @@ from random import Random
 
 import pytest
 
-from kvstore import Store, open_or_rebuild
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import unpack_header
 from kvstore.offline import salvage
@@ -20,6 +19,7 @@ from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import FormatCommand, LeaseCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.snapshots.restore import restore_state
+from kvstore.store import Store, open_or_rebuild
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState
 from raft.storage import open_log

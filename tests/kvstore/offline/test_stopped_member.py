@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import CommandKind, Store, encode_command
+from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import ApiError
 from kvstore.offline.reading import ReadingReplica
 from kvstore.offline.stopped_member import StoppedMember
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.snapshots.restore import restore_state
 from kvstore.storage.errors import StateFailed
+from kvstore.store import Store
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState, Membership
 from raft.storage import open_log

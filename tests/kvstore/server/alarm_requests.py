@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore import ApiContext, build_methods
-from kvstore.server import answer
+from kvstore.server import ApiContext, answer, build_methods
 from tests.support.kvstore.replicas import LocalCall
 
 

@@ -9,7 +9,6 @@ import grpc
 import pytest
 
 import raft
-from kvstore import ApiSettings
 from kvstore.pb import ack_pb2
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
@@ -21,6 +20,7 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
+from kvstore.server import ApiSettings
 from kvstore.tasks.publication import publish_labels
 from raft import (
     AckedResult,
@@ -30,16 +30,16 @@ from raft import (
     AckSettings,
     AckStage,
     AckState,
-    AckView,
     ChangeRefusal,
     ChangeRefused,
     LabelRule,
-    MemberAcks,
     OnTimeout,
     PolicyUnmet,
     WaitPoint,
     WriteFate,
 )
+from raft.core.acks.policy import AckView
+from raft.core.messages import MemberAcks
 from raft.core.types import Membership
 from tests.support.kvstore.replicas import LocalMember, LocalServer
 from tests.support.kvstore.rpc import Client, Failure

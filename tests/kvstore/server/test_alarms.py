@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Store, publish_member
 from kvstore.commands import CommandKind
+from kvstore.errors import ApiError
 from kvstore.mvcc.alarms import ALARMS_MAX, Alarm
 from kvstore.mvcc.keys import META_ALARMS
 from kvstore.pb.rpc_pb2 import (
@@ -26,6 +26,9 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
+from kvstore.server import ApiContext
+from kvstore.store import Store
+from kvstore.tasks.publication import publish_member
 from raft import NoQuorum
 from tests.kvstore.server.alarm_requests import ask
 from tests.kvstore.transfer import install

@@ -15,7 +15,6 @@ import grpc
 import pytest
 
 import raft
-from kvstore import ApiContext, ApiSettings, Store, build_methods, publish_member
 from kvstore.errors import ApiError
 from kvstore.pb import ack_pb2
 from kvstore.pb.backup_pb2 import SnapshotRequest, SnapshotResponse
@@ -45,8 +44,10 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from kvstore.server import cluster
+from kvstore.server import ApiContext, ApiSettings, build_methods, cluster
 from kvstore.server.cluster import ClusterService
+from kvstore.store import Store
+from kvstore.tasks.publication import publish_member
 from raft import ChangeRefusal, ChangeRefused, InitialMember, MemoryNetwork, Node, NodeConfig
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalServer, LocalStatus
 from tests.support.kvstore.rpc import Client, Failure

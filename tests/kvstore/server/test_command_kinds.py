@@ -7,13 +7,15 @@ import asyncio
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Code, Store, publish_member
 from kvstore import commands as commands_module
 from kvstore.commands import FIRST_KINDS_MAX, CommandKind, later_kinds
+from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server import command_kinds
+from kvstore.server import ApiContext, command_kinds
 from kvstore.storage.errors import CommandUnknown
+from kvstore.store import Store
+from kvstore.tasks.publication import publish_member
 from raft import Command
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, command_of
 

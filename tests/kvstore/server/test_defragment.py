@@ -7,12 +7,14 @@ from random import Random
 
 import pytest
 
-from kvstore import ApiContext, Store, publish_member
 from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest
+from kvstore.server import ApiContext
 from kvstore.server import defragment as module
 from kvstore.server.defragment import defragment
 from kvstore.server.published import change_published
 from kvstore.server.room import Shortage
+from kvstore.store import Store
+from kvstore.tasks.publication import publish_member
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 from tests.support.kvstore.value_files import with_value_files

@@ -7,6 +7,7 @@ import pytest
 import raft
 from kvstore import errors
 from kvstore.errors import Code, Fault, from_raft
+from raft.core.errors import Transferring
 
 # The table of etcd 3.5 by code, as clients have it.
 TABLE = {
@@ -56,7 +57,7 @@ RAFT = [
     (raft.Overloaded(), True, "too many requests", Code.RESOURCE_EXHAUSTED, "no", True),
     (raft.ProposalTooLarge(), True, "request is too large", Code.INVALID_ARGUMENT, "no", False),
     (raft.Stopping(), True, "server stopped", Code.UNAVAILABLE, "no", True),
-    (raft.Transferring(), True, "request timed out", Code.UNAVAILABLE, "no", True),
+    (Transferring(), True, "request timed out", Code.UNAVAILABLE, "no", True),
     (raft.StorageError(), True, "server stopped", Code.UNAVAILABLE, "unknown", True),
 ]
 

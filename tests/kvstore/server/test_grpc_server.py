@@ -21,8 +21,8 @@ import grpc
 import pytest
 
 import raft
-from kvstore import ApiError, ApiSettings, Call, Code, GrpcServer, Method, build_methods, publish_member
 from kvstore.client.results import status_from
+from kvstore.errors import ApiError, Code
 from kvstore.pb.rpc_pb2 import (
     AlarmRequest,
     HashKVRequest,
@@ -35,6 +35,9 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
+from kvstore.server import ApiSettings, Call, Method, build_methods
+from kvstore.server.grpc_server import GrpcServer
+from kvstore.tasks.publication import publish_member
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer, LocalStatus
 from tests.support.kvstore.rpc import Client, Failure

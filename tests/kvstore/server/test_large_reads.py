@@ -6,7 +6,7 @@ from contextlib import aclosing
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Code, GrpcServer, GrpcServerSettings, build_methods
+from kvstore.errors import ApiError, Code
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -17,8 +17,9 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.server import kv
+from kvstore.server import ApiContext, build_methods, kv
 from kvstore.server.dispatch import answer, answer_stream
+from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
 from tests.support.http2_client import client_of
 from tests.support.kvstore.helpers import everything, fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica

@@ -7,12 +7,21 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore import ApiContext, ApiError, ApiSettings, Store, build_methods
 from kvstore.commands import CommandKind
+from kvstore.errors import ApiError
 from kvstore.pb.election_pb2 import CampaignRequest, LeaderRequest
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest
-from kvstore.server import BidiMethod, answer, answer_bidi, answer_stream
+from kvstore.server import (
+    ApiContext,
+    ApiSettings,
+    BidiMethod,
+    answer,
+    answer_bidi,
+    answer_stream,
+    build_methods,
+)
 from kvstore.server.leader_monitor import reaches_leader
+from kvstore.store import Store
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 
 REQUIRE_LEADER = (("hasleader", "true"),)

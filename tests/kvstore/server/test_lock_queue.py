@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
-from kvstore import ApiContext, Store
 from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
+from kvstore.server import ApiContext
 from kvstore.server.lock_queue import Candidate, Candidates, prefix_of
+from kvstore.store import Store
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica, command_of
 from tests.support.seeds import SEEDS_MAX

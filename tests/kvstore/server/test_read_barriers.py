@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from kvstore import ApiContext, Store, build_methods
 from kvstore.pb.rpc_pb2 import RangeRequest
+from kvstore.server import ApiContext, build_methods
+from kvstore.store import Store
 from tests.support.kvstore.helpers import DEADLINE_S
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Store
 from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.results import Renewed
 from kvstore.server.renewals import FEW_RENEWALS, Renewals
+from kvstore.store import Store
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalReplica
 

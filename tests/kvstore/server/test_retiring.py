@@ -7,10 +7,11 @@ from unittest.mock import ANY, AsyncMock
 
 import pytest
 
-from kvstore import ApiContext, Store
 from kvstore.errors import ApiError
 from kvstore.pb.rpc_pb2 import MemberRemoveRequest
+from kvstore.server import ApiContext
 from kvstore.server.cluster import NAME_KEY, ClusterService
+from kvstore.store import Store
 from raft import ChangeRefusal, ChangeRefused
 from raft.bootstrap import id_with_name
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica

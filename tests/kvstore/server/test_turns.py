@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from kvstore import ApiContext, ApiError, build_methods
+from kvstore.errors import ApiError
 from kvstore.mvcc.answer_limits import ANSWERS_BYTES_MAX
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server import answer, backups, large_writes
+from kvstore.server import ApiContext, answer, backups, build_methods, large_writes
 from kvstore.server.room import DISK_BYTES_PER_BYTE, Limit
 from raft import OutcomeUnknown, Overloaded
 from tests.support.kvstore.helpers import everything, fill

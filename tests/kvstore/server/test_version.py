@@ -55,7 +55,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Store, publish_member
+from kvstore.errors import ApiError
 from kvstore.mvcc.keys import Span
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.command_pb2 import FormatCommand, PublishRequest
@@ -80,9 +80,12 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvstore.server import ApiContext
 from kvstore.server.lease import LeaseService
 from kvstore.server.version import etcd_version
 from kvstore.server.watch import WatchService
+from kvstore.store import Store
+from kvstore.tasks.publication import publish_member
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.stream import WatchStream
 from kvstore.watch.watcher import Watcher

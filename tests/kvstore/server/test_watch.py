@@ -11,9 +11,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvstore import ApiContext, ApiSettings, Store
 from kvstore.pb.rpc_pb2 import PutRequest, WatchCreateRequest, WatchRequest
+from kvstore.server import ApiContext, ApiSettings
 from kvstore.server import watch as watch_module
+from kvstore.store import Store
 from raft import NoQuorum
 from tests.kvstore.watching import WatchClient
 from tests.support.etcd import ETCDCTL

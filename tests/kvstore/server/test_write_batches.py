@@ -9,17 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore import (
-    ApiContext,
-    ApiError,
-    ApiSettings,
-    Store,
-    accelerated,
-    build_methods,
-)
+from kvstore import accelerated
 from kvstore.batches import check_small_write
 from kvstore.commands import CommandKind, encode_command
-from kvstore.errors import INVALID_COMMAND
+from kvstore.errors import INVALID_COMMAND, ApiError
 from kvstore.pb.command_pb2 import PutsRequest
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -31,8 +24,9 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvstore.server import ApiContext, ApiSettings, build_methods
 from kvstore.server.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
-from kvstore.store import GROUP_REVISIONS_MAX
+from kvstore.store import GROUP_REVISIONS_MAX, Store
 from raft import AckState, Command, Overloaded, PolicyUnmet
 from tests.support.kvstore.helpers import until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica, command_of

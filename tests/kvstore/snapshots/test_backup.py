@@ -14,7 +14,6 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore import ApiContext, GrpcServer, GrpcServerSettings
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import EVENT, LATEST, META_BASE, META_RANGE_TOMBSTONE, is_own
 from kvstore.pb import rpc_pb2
@@ -27,7 +26,9 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from kvstore.server import ApiContext
 from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX, BackupService
+from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
 from kvstore.server.guards import Guards
 from kvstore.slices import run_at_once
 from kvstore.snapshots.backup import (

@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvstore import ApiError, Store
+from kvstore.errors import ApiError
 from kvstore.mvcc import keys, stubs
 from kvstore.pb.command_pb2 import FormatCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
@@ -24,6 +24,7 @@ from kvstore.snapshots.backup import (
 from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import EVENT_LATEST, SHARED_BYTES_MIN
+from kvstore.store import Store
 from tests.kvstore.snapshots.backups import restored
 from tests.kvstore.transfer import committed, data_records, install, pieces, records, taken
 from tests.support.kvstore.helpers import (

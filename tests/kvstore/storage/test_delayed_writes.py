@@ -9,7 +9,7 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from kvstore import CommandKind, encode_command
+from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc.keys import EVENT, LATEST
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest

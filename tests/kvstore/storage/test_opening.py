@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Store
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.storage.errors import StateFailed
 from kvstore.storage.verification import check_manifest
-from kvstore.store import open_or_rebuild, open_provisionally
+from kvstore.store import Store, open_or_rebuild, open_provisionally
 from tests.kvstore.transfer import committed, records, taken, written
 from tests.support.file_troubles import permissions_enforced
 from tests.support.kvstore.files import copy_state, flip, tables

@@ -10,17 +10,20 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Store, publish_member
 from kvstore.commands import CommandKind, later_kinds
+from kvstore.errors import ApiError
 from kvstore.pb import backup_pb2
 from kvstore.pb.command_pb2 import PACKING_ALLOWED, FormatCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest, StatusRequest
+from kvstore.server import ApiContext
 from kvstore.server.backups import BackupService
 from kvstore.server.maintenance import MaintenanceService
 from kvstore.snapshots import queries
 from kvstore.storage.footprint import Estimate
+from kvstore.store import Store
 from kvstore.tasks import features
 from kvstore.tasks.features import KINDS, Features, obstacle
+from kvstore.tasks.publication import publish_member
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica
 

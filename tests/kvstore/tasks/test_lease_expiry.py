@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from kvstore import ApiContext
 from kvstore.commands import CommandKind, encode_command
 from kvstore.lock_leases import LOCK_LEASES
 from kvstore.mvcc.leases import ADVANCE_MS_MAX, Lease
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.server import ApiContext
 from kvstore.store import Store
 from kvstore.tasks.lease_expiry import LEASES_AT_ONCE_MAX, LeaseExpiry, Stopwatch
 from raft import RaftError

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from kvstore import ApiContext, ApiError, Space, SpaceLimits, SpaceWatch, Store, build_methods, publish_member
+from kvstore.errors import ApiError
 from kvstore.mvcc.keys import LATEST, LATEST_END
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import (
@@ -25,11 +25,14 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
     TxnRequest,
 )
-from kvstore.server import alarms, answer, room
+from kvstore.server import ApiContext, alarms, answer, build_methods, room
 from kvstore.server.published import change_published
 from kvstore.server.room import Limit, Shortage
 from kvstore.storage.leveldb import compact_range
 from kvstore.storage.usage import Usage
+from kvstore.store import Store
+from kvstore.tasks.publication import publish_member
+from kvstore.tasks.space import Space, SpaceLimits, SpaceWatch
 from raft import NoQuorum
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus

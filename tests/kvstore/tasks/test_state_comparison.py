@@ -8,14 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore import StateComparison, StateCorrupt, Store
 from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc import deletes
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.server.differences import differences
-from kvstore.store import open_or_rebuild
+from kvstore.storage.errors import StateCorrupt
+from kvstore.store import Store, open_or_rebuild
+from kvstore.tasks.state_comparison import StateComparison
 from raft import Command
 from tests.support.virtual_loop import virtually
 

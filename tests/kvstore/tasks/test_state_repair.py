@@ -8,13 +8,15 @@ from random import Random
 
 import pytest
 
-from kvstore import ApiContext, StateCorrupt, StateRepair, Store
 from kvstore.commands import CommandKind
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
+from kvstore.server import ApiContext
 from kvstore.snapshots import queries
 from kvstore.state import ValueUnavailable
-from kvstore.store import open_provisionally
+from kvstore.storage.errors import StateCorrupt
+from kvstore.store import Store, open_provisionally
 from kvstore.tasks import state_repair
+from kvstore.tasks.state_repair import StateRepair
 from raft import InitialMember, MemoryNetwork, Node, NodeConfig, QueryFailed
 from tests.support.kvstore.helpers import ask, compact_request, everything, until
 from tests.support.kvstore.replicas import LocalCall, command_of

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Store
+from kvstore.store import Store
 from quorumlog.outbox.relay import leases
 from tests.library.outbox.network import Endpoints
 from tests.support.coordinator.real import coordinator_on

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from tempfile import TemporaryDirectory
 
-from kvstore import Store
+from kvstore.store import Store
 from tests.support.coordinator.real import coordinator_on
 from tests.support.coordinator.serving import SETTINGS, ApiServer
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore import Store
+from kvstore.store import Store
 from tests.support import ROOT
 from tests.support.coordinator.real import coordinator_on
 from tests.support.coordinator.serving import SETTINGS, ApiServer

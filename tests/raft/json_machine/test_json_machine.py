@@ -19,7 +19,8 @@ from raft import Command, JsonMachine, Refused, StateMachineError
 from raft.json_machine.replica import KEPT_BYTES_MAX, ROLLBACKS_PER_FLUSH_MAX
 from raft.runtime.json_commands import COMMAND_DEPTH_MAX, encode_command
 from raft.storage.errors import FormatTooNew
-from raft.testing import Result, check
+from raft.testing import check
+from raft.testing.simulator import Result
 from tests.support.seeds import run_until_counted
 
 

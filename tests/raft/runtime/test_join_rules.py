@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raft import ClusterDescription, DescribedMember, SecondCluster, members_at
+from raft import ClusterDescription, SecondCluster, members_at
 from raft.core.changes import apply_change
 from raft.core.types import MembershipChange
 from raft.runtime.membership.join_rules import (
@@ -28,7 +28,7 @@ from raft.runtime.membership.members import encode_details, infos_of, initial_me
 from raft.storage.record import Identity
 from raft.transport.codec import Handshake
 from raft.transport.handshake import Admission
-from raft.transport.interface import ClusterUnreachable, JoinRequest, MemberEmpty, Peer
+from raft.transport.interface import ClusterUnreachable, DescribedMember, JoinRequest, MemberEmpty, Peer
 from raft.transport.options import LocalMember
 
 LISTED = members_at("n1:1", "n2:1", "n3:1")

@@ -16,7 +16,6 @@ import pytest
 from raft import (
     ConfigError,
     InitialMember,
-    InvariantViolation,
     Node,
     NodeConfig,
     NoQuorum,
@@ -31,6 +30,7 @@ from raft import (
     StorageError,
 )
 from raft.core import messages as m
+from raft.core.errors import InvariantViolation
 from raft.runtime import native_worker
 from raft.transport.memory_network import DROP
 from tests.raft.runtime.workers import start_held

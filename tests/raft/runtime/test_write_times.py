@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from raft import AckView, MemberAcks
+from raft.core.acks.policy import AckView
+from raft.core.messages import MemberAcks
 from raft.core.types import Membership
 from raft.runtime.write_times import SAMPLE_INTERVAL_S, SAMPLE_TIMEOUT_S, WriteTimes
 from tests.support.clock import Clock

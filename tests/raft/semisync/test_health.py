@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raft import AckPolicy, AckRequirement, AckSettings, AckStage, AckView, LabelRule, MemberAcks, Membership
+from raft import AckPolicy, AckRequirement, AckSettings, AckStage, LabelRule, Membership
+from raft.core.acks.policy import AckView
+from raft.core.messages import MemberAcks
 from raft.semisync.health import SAMPLE_TTL_S, AckMonitor
 
 ZONES = {1: "a", 2: "a", 3: "a", 4: "dr", 5: "dr"}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raft import BOUNDS_S, Durations
 from raft.storage import MemoryDisk, log_store
+from raft.storage.durations import BOUNDS_S, Durations
 from tests.support.raft.logs import make_append, make_entries, open_log
 
 

@@ -18,8 +18,11 @@ from types import ModuleType
 import pytest
 
 import raft
-from raft.testing import CheckFailed, Result, Violation, check, draw_profile
+from raft.testing import CheckFailed, check
+from raft.testing.checkers.invariants import Violation
+from raft.testing.faults.profile import draw_profile
 from raft.testing.second_process import Applied
+from raft.testing.simulator import Result
 from raft.testing.snapshot_steps import check_snapshot_steps
 from tests.support.seeds import SEEDS_MAX, run_until_counted
 

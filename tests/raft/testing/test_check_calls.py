@@ -9,8 +9,9 @@ import pytest
 import raft
 from raft.core.errors import MemberRemoved
 from raft.runtime import parts
-from raft.testing import Result, check
+from raft.testing import check
 from raft.testing.nodes.calls import ClientCalls
+from raft.testing.simulator import Result
 from tests.support.seeds import run_until_counted
 
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from raft.testing import Result
 from raft.testing.faults.environment import NO_FAULTS, EnvironmentFaults, draw_speed
 from raft.testing.faults.parts import PARTS, left_out, parts_of
 from raft.testing.faults.profile import draw_profile
-from raft.testing.simulator import Simulation
+from raft.testing.simulator import Result, Simulation
 from raft.testing.world.clock import TICK
 from tests.support.seeds import run_until_counted
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raft import Command, LogIndex
-from raft.testing import Violation
+from raft.testing.checkers.invariants import Violation
 
 
 class ComparingMachine:

@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import raft
-from kvstore import StateError
 from kvstore.client import Client, ClientError
+from kvstore.storage.errors import StateError
 from quorumlog_server.member.member import Member
 from tests.support.members import config_for, served
 from tests.support.ports import free_port

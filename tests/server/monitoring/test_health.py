@@ -8,9 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore import ApiContext, Store
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.server import ApiContext
+from kvstore.store import Store
 from ngrpc.http_messages import Request
 from quorumlog_server.monitoring.monitor import Monitor
 from raft import NoQuorum

@@ -22,8 +22,8 @@ from coordinator.participants import Admission, AllowList, Participants
 from coordinator.storage.kv import KV
 from coordinator.storage.store_kv import StoreKV
 from coordinator.tools import Tools
-from kvstore import Store
 from kvstore.client import Client
+from kvstore.store import Store
 from tests.support.coordinator.on_etcd import etcd_kv, private_etcd
 from tests.support.kvstore.replicas import LocalReplica
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import bcrypt
 
-from kvstore import ApiSettings
 from kvstore.commands import CommandKind
 from kvstore.key_ranges import prefix_range
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.rpc_pb2 import AuthenticateRequest
+from kvstore.server import ApiSettings
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.kvstore.rpc import Client, Failure

@@ -10,24 +10,23 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from kvstore import ApiContext, ApiSettings, LeaseExpiry, Store, build_methods
 from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import FormatCommand, LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.server import ApiContext, ApiSettings, build_methods
 from kvstore.server.client_port import ClientPort
 from kvstore.server.grpc_server import GrpcServerSettings
 from kvstore.slices import run_at_once
+from kvstore.store import Store
+from kvstore.tasks.lease_expiry import LeaseExpiry
 from ngrpc.http_messages import Request, Response, text_response
 from raft import (
-    AckCounters,
     AckedResult,
     AckPolicy,
     AckRequest,
     AckSettings,
     AckState,
-    AckStats,
-    AckView,
     ChangeRefusal,
     ChangeRefused,
     Command,
@@ -36,7 +35,9 @@ from raft import (
     QueryFailed,
     WriteFate,
 )
+from raft.core.acks.policy import AckView
 from raft.core.types import Membership
+from raft.semisync.stats import AckCounters, AckStats
 
 KINDS = {
     TxnRequest: CommandKind.TXN,

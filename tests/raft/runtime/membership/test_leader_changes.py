@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from raft import LeaderChange, LeaderReason
+from raft import LeaderChange
+from raft.core.placement import LeaderReason
 from tests.support.raft.cluster import Cluster, until
 
 

@@ -1,0 +1,42 @@
+"""What the store, the server and the command need of this library besides its public names. It may change in
+any release."""
+
+from raft.core.acks.policy import AckView, judge, policy_index
+from raft.core.acks.types import ACK_REPLICAS_MAX, LABELS_MAX, TIMEOUT_MS_MAX, check_label
+from raft.core.changes import unsatisfiable_reasons
+from raft.core.errors import InvariantViolation
+from raft.core.placement import LeaderReason
+from raft.runtime.membership.members import check_peer_urls, logged_members, logged_membership
+from raft.runtime.offline_log import LoggedCommand, logged_commands
+from raft.semisync.stats import WAIT_BUCKETS_MS, AckCounters, AckStats
+from raft.storage.durations import BOUNDS_S, Durations
+from raft.storage.last_append import machine_s
+from raft.transport.address import address_of, check_can_listen
+from raft.transport.interface import TransportStats
+
+__all__ = [
+    "ACK_REPLICAS_MAX",
+    "BOUNDS_S",
+    "LABELS_MAX",
+    "TIMEOUT_MS_MAX",
+    "WAIT_BUCKETS_MS",
+    "AckCounters",
+    "AckStats",
+    "AckView",
+    "Durations",
+    "InvariantViolation",
+    "LeaderReason",
+    "LoggedCommand",
+    "TransportStats",
+    "address_of",
+    "check_can_listen",
+    "check_label",
+    "check_peer_urls",
+    "judge",
+    "logged_commands",
+    "logged_members",
+    "logged_membership",
+    "machine_s",
+    "policy_index",
+    "unsatisfiable_reasons",
+]
