@@ -42,18 +42,3 @@ def test_the_server_loads_only_the_protocol_and_the_name_cache() -> None:
     parts = {name.split(".")[1] for name in loaded if name.startswith("quorumlog.")}
     assert parts == {"_protocol", "errors", "io", "names"}
     assert "aiohttp" not in loaded
-
-
-def test_former_import_paths_work() -> None:
-    for name in [
-        "answers",
-        "backoff",
-        "headers",
-        "hints",
-        "redaction",
-        "signing",
-        "trace_context",
-        "webhooks",
-    ]:
-        former, moved = (vars(import_module(f"quorumlog.{path}")) for path in (name, f"_protocol.{name}"))
-        assert all(former[each] is value for each, value in moved.items() if not each.startswith("_"))

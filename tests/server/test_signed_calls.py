@@ -113,7 +113,7 @@ async def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def test_a_restore_changes_no_webhook_id(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
-    def expect_redelivery(self: object, transaction: Any, common_format: int) -> None:
+    def expect_redelivery(self: object, transaction: Any) -> None:
         transaction.restored_unix_s = 7
 
     def check_last_call() -> None:

@@ -21,11 +21,8 @@ from kvstore.mvcc.deletes import write_tombstones
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_END,
-    FORMAT,
     INDEX,
     INDEX_END,
-    META_FORMAT,
-    META_NUMBER,
     META_RANGE_TOMBSTONE,
     key_of_event,
     pack_revision,
@@ -569,24 +566,6 @@ async def test_tombstones_are_flushed_before_they_fill_the_memory(
     await until(lambda: not store._range_tombstones)
 
 
-def test_a_state_of_the_older_format_is_read(store: Store, tmp_path: Path) -> None:
-    """Its range tombstones are not deferred: that release knew no others."""
-    filled(store, 2000)
-    fill(store, DELETE_ALL_IN_TXN)
-    store._db.put(META_FORMAT, META_NUMBER.pack(1))
-    store.flush()
-    again = Store(copy_state(store._path, str(tmp_path / "again")))
-    assert again._range_tombstones and again.written_revision == again.revision
-    assert again._db.get(META_FORMAT) == META_NUMBER.pack(FORMAT)
-    sweep_all(again)
-    assert stored_keys(again) == 0
-    other = Store(str(tmp_path / "other"))
-    install(other, store)  # from a member that has it still
-    assert other._range_tombstones and other._db.get(META_FORMAT) == META_NUMBER.pack(FORMAT)
-    for each in (again, other):
-        each.close()
-
-
 # -- who waits for what
 
 
@@ -674,7 +653,6 @@ async def test_tombstones_that_an_older_release_wrote_ahead_appear_once(store: S
     delete again, to a release that writes them afterwards. Those that exist already must not appear twice."""
     filled(store, 2000)
     write_ahead(store)
-    store._db.put(META_FORMAT, META_NUMBER.pack(1))
     store.flush()
     left = Store(copy_state(store._path, str(tmp_path / "left")))
     [result] = fill(left, DELETE_ALL)
