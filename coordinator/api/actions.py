@@ -34,9 +34,10 @@ class WorkflowActions:
 
     def routes(self) -> list[Route]:
         """`complete` has no route of its own: it shares `done` with the other transactions."""
+        handlers = {"send": self.send, "rerun": self.rerun, "release": self.release, "accept": self.accept}
         return [
             Route("POST", f"/v1/transactions/{{gid}}/{name}", Role.OPERATE, Rule.GID_IN_PATH, handler)
-            for name, handler in (("send", self.send), ("rerun", self.rerun), ("release", self.release))
+            for name, handler in handlers.items()
         ]
 
     async def send(self, request: Request) -> Response:
@@ -71,6 +72,9 @@ class WorkflowActions:
 
     async def release(self, request: Request) -> Response:
         return await self._act(request, Params(request, ("reason", "dry_run")), Actions.release)
+
+    async def accept(self, request: Request) -> Response:
+        return await self._act(request, Params(request, ("reason", "dry_run")), Actions.accept)
 
     async def _act(
         self, request: Request, params: Params, act: Callable[[Actions], Awaitable[list[str]]]

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from kvstore.printable import printable
 from quorumlog._protocol import grpc_calls
-from quorumlog._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
+from quorumlog._protocol.holds import CONTRADICTED, DIFFERS, ROLLBACK_HELD, UNCHECKED
 from quorumlog._protocol.refusals import Refusal
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
@@ -189,7 +189,8 @@ def next_event(transaction: Json, now: datetime) -> str:
         if runs_in.get("waits_for") == "wait":
             return "suspended until its timer, event, message or child wakes it"
         if _is_halted(transaction):
-            return "resumes when a fix is deployed, or after `quorumlog tx retry`"
+            command = "accept" if (transaction.get("attention") or "").startswith(DIFFERS) else "retry"
+            return f"resumes when a fix is deployed, or after `quorumlog tx {command}`"
         if not runs_in["process"]:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"
         host = f", on {short(runs_in['host'])}" if runs_in.get("host") else ""

@@ -507,6 +507,7 @@ def acted(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> list[tuple]
         ("send --event ok --data [1.10]", {"event": "ok"}, "[1.10]"),
         ("done 02/action --result 7", {"step": "02/action"}, "7"),
         ("rerun --from 02", {"step": "02"}, None),
+        ("accept", {}, None),
         ("release", {}, None),
     ],
 )

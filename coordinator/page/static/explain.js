@@ -79,6 +79,9 @@ export function nextEvent(transaction) {
     if (need === "turn") return "queued behind the concurrency or rate limit of its function";
     if (need === "lock") return `waits for a lock, behind ${ahead.join(", ")}`;
     if (need === "wait") return "suspended until its timer, event, message or child wakes it";
+    if (state === "halted" && transaction.attention?.startsWith("nondeterminism: other data")) {
+      return "resumes when a fix is deployed, or after quorumlog tx accept";
+    }
     if (state === "halted") return "resumes when a fix is deployed, or after a retry";
     if (!process) return `resumes when a worker of ${service} can run it`;
     return `runs in worker ${process} of ${service}${host ? ` on ${host}` : ""}`;

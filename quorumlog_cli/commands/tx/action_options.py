@@ -1,4 +1,4 @@
-"""The help and the options of tx send, rerun and release, and what tx done has for workflows."""
+"""The help and the options of tx send, rerun, release and accept, and what tx done has for workflows."""
 
 from __future__ import annotations
 
@@ -65,6 +65,24 @@ examples:
   quorumlog tx release order-4711 --reason "it was never shipped"
   quorumlog tx release --attention --reason "checked against the ledger"
   quorumlog tx release --type workflow --reason "no worker ran after the backup"
+"""
+
+ACCEPT_HELP: Final = f"""\
+Let workflows go on that have halted with "nondeterminism: other data": a replay has given a step, a child or
+a message other data than the first run did. Read the reason in `tx show`, and check that the difference is
+harmless. `tx retry` and `tx release` never accept one.
+
+From then on, no replay compares the steps and calls that the workflow has recorded so far. Finished ones keep
+their results. New steps and undos get the new data, and a child or a message with a new id is a second one.
+The command leaves all other workflows alone.
+
+{_MANY_HELP}
+"""
+
+ACCEPT_EXAMPLES: Final = """\
+examples:
+  quorumlog tx accept order-4711 --reason "only the wording of the mail has changed"
+  quorumlog tx accept --function order --attention --reason "new wording" --dry-run
 """
 
 

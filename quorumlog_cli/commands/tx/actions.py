@@ -1,4 +1,4 @@
-"""tx send, done, rerun and release: interventions whose effect depends on each workflow's journal.
+"""tx send, done, rerun, release and accept: interventions whose effect depends on each workflow's journal.
 
 So the coordinator is asked for a dry run of each, before the command lists them and asks for confirmation.
 """
@@ -36,6 +36,7 @@ _ACTIONS: Final = {
         Intervention("done", ("submitted", "aborting"), _effect, _warning, "being completed", asks=False),
         Intervention("rerun", ("submitted",), _effect, _warning, "going back to the step"),
         Intervention("release", ("submitted", "aborting"), _effect, _warning, "released"),
+        Intervention("accept", ("submitted", "aborting"), _effect, _warning, "accepted"),
     )
 }
 

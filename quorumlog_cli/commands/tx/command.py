@@ -415,6 +415,9 @@ def _add_actions(commands: Any) -> None:
     summary = "release workflows that are held after a restore"
     texts = action_options.RELEASE_HELP, action_options.RELEASE_EXAMPLES
     action_options.add_selection(_command(commands, "release", run_action, summary, *texts))
+    summary = "let workflows go on whose replay has other data"
+    texts = action_options.ACCEPT_HELP, action_options.ACCEPT_EXAMPLES
+    action_options.add_selection(_command(commands, "accept", run_action, summary, *texts))
 
 
 def _add_schedules(commands: Any) -> None:
@@ -549,7 +552,7 @@ def run_intervention(args: argparse.Namespace) -> Exit:
 
 
 def run_action(args: argparse.Namespace) -> Exit:
-    """Run send, rerun or release, or done for workflows."""
+    """Run send, rerun, release or accept, or done for workflows."""
 
     def action(client: CoordinatorClient, output: Output) -> Exit:
         from quorumlog_cli.commands.tx.actions import Acting

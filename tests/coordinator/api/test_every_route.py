@@ -71,6 +71,7 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
     for action in "send?event=paid", "send?message=note", "rerun?step=01", "rerun?step=01&dry_run=true":
         yield f"POST /v1/transactions/{gid}/{action}&reason=r", None
     yield f"POST /v1/transactions/{gid}/release?reason=r", None
+    yield f"POST /v1/transactions/{gid}/accept?reason=r", None
     for query in f"id={gid}", "type=tcc", "service=shop&dry_run=true":
         yield f"POST /v1/purge?{query}", None
     for how in "resetNextCronTime", "forceStop":
@@ -163,7 +164,9 @@ async def shop() -> AsyncIterator[tuple[World, Api]]:
             token, f"POST {DTM}/submit", body | {"req_extra": {"status": "succeed", "result": SECRET}}
         )
         await start_workflows(world, api, token)
-        await api.work(token, "schedule", "shop", schedule="saga", function=SECRET, arguments="[]", **CRON)
+        await api.work(
+            token, "schedule", "shop", schedule="saga", function=SECRET, arguments="[]", **CRON
+        )
         await api.ok("unbound operate", f"GET {DTM}/subscribe?topic=saga&url={URL}&remark={SECRET}")
         await asyncio.sleep(2)
         for gid in "removed-tcc", "removed":
