@@ -6,7 +6,6 @@ import asyncio
 import io
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +13,7 @@ from pydantic import BaseModel
 
 from quorumlog import Refused, Run
 from quorumlog.workflows import suspension
-from tests.library.workflows.world import SUSPEND_AFTER_S, outcome, running, until, virtually
+from tests.library.workflows.world import SUSPEND_AFTER_S, outcome, running, virtually
 
 pytestmark = pytest.mark.usefixtures("early_suspension")
 LONG_S = 3 * SUSPEND_AFTER_S
@@ -25,60 +24,20 @@ APP = SimpleNamespace(log=io.StringIO())
 class Order:
     euros: int = 100
 
-    def discount(self) -> None:
-        self.euros -= 30
-
 
 class Model(BaseModel):
     euros: int = 100
 
 
-class Plain:
-    euros = 100
-
-
-def discount(order) -> None:
-    order.euros -= 30
-
-
-STEPS = {
-    "argument": lambda order: (discount, order),
-    "nested": lambda order: (lambda found: discount(found["orders"][0]), {"orders": [order]}),
-    "closure": lambda order: (lambda: discount(order),),
-    "default": lambda order: (lambda order=order: discount(order),),
-    "partial": lambda order: (partial(discount, order=order),),
-    "method": lambda order: (Order.discount.__get__(order),),
-}
-
-
-@pytest.mark.parametrize(
-    ("how", "kind"), [*((how, Order) for how in STEPS), ("argument", Model), ("method", Plain)]
-)
 @virtually
-async def test_what_a_step_has_changed_survives_a_long_wait(world, how, kind) -> None:
-    async def bill(run: Run) -> int:
-        order = kind()
-        await run.step(*STEPS[how](order))
+async def test_it_stays_if_a_step_got_an_object_that_cannot_be_compared(world) -> None:
+    async def bill(run: Run) -> str:
+        text = io.StringIO()
+        await run.step(text.write, "billed")
         await run.sleep(LONG_S)
-        return order.euros
+        return text.getvalue()
 
-    assert await outcome(world, bill) == 70
-
-
-@virtually
-async def test_a_variable_that_a_blocking_step_has_set_survives(world) -> None:
-    def bill(run) -> int:
-        euros = 100
-
-        def reduce() -> None:
-            nonlocal euros
-            euros = 70
-
-        run.step(reduce)
-        run.sleep(LONG_S)
-        return euros
-
-    assert await outcome(world, bill) == 70
+    assert await outcome(world, bill) == "billed"
 
 
 @virtually
@@ -162,7 +121,7 @@ async def test_a_function_whose_source_is_missing_stays_if_it_has_handlers(world
 @virtually
 async def test_an_explicit_option_overrides_all_doubts(world) -> None:
     async def bill(run: Run) -> None:
-        await run.step(discount, Order())
+        await run.step(io.StringIO().write, "billed")
         await in_finally(run)
 
     async with running(world, bill, suspend=True) as flow:
@@ -170,16 +129,10 @@ async def test_an_explicit_option_overrides_all_doubts(world) -> None:
     assert "suspend" in world.events
 
 
+@pytest.mark.parametrize("waiting_max", [0, 2, 200])
 @virtually
-async def test_a_worker_at_its_limit_suspends_the_oldest_and_logs_that(world, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(suspension, "WAITING_MAX", 2)
-
-    def order(run) -> None:
-        with ExitStack():
-            run.receive("approval")
-
-    async with running(world, order) as flow:
-        for gid in "abc":
-            await flow.start(gid)
-        await until(lambda: [*flow.process.flows.worker.executions] == ["b", "c"])
-    assert "workflow a is suspended although the exit of a `with` block in" in caplog.text
+async def test_it_stays_however_many_others_wait(world, monkeypatch, waiting_max) -> None:
+    monkeypatch.setattr(suspension, "WAITING_MAX", waiting_max)
+    async with running(world, in_finally) as flow:
+        await asyncio.gather(*map(flow.run, "abcde"))
+    assert "suspend" not in world.events

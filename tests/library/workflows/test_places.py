@@ -95,3 +95,23 @@ async def test_a_workflow_that_waits_for_many_lends_one_slot() -> None:
         most = 0
         await asyncio.gather(*(pack.run(f"other-{number}") for number in range(10)))
         assert most == 3  # all slots are free again
+
+
+@virtually
+async def test_a_workflow_needs_attention_while_waiting_ones_have_all_threads() -> None:
+    world, flows = World(), Workflows("shop").anew(2)
+
+    @flows.workflow(suspend=False)
+    async def order(run: Run) -> None:
+        await run.event("go")
+
+    async with Process(world, flows):
+        for gid in "abc":
+            await order.start(gid)
+        await asyncio.sleep(5)
+        assert not await world.attention("c")
+        await asyncio.sleep(10)
+        assert "2 of them of the function order. Declare that with suspend=True" in await world.attention("c")
+        await order.send("a", "go")
+        await asyncio.sleep(1)
+        assert not await world.attention("c")

@@ -1,12 +1,13 @@
-"""Which objects a compensation gets: shared state itself, and the workflow's data as its step left it."""
+"""Which objects a compensation gets: shared state itself, and the workflow's data as its step got it."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import pytest
+from pydantic import BaseModel
 
 from quorumlog import Refused, Run
 from tests.library.workflows.world import outcome, virtually, with_a_fault_anywhere
@@ -43,27 +44,41 @@ async def test_it_changes_shared_state_and_gets_the_batch_that_was_cleared(world
     assert APP.halls["main"].taken == {"of another customer"}
 
 
-@pytest.mark.parametrize(
-    ("value", "step", "expected"),
-    [
-        ({}, lambda order: order.update(id=7), {"id": 7}),
-        ([1, 2], lambda batch: batch.pop(), [1, 2]),
-        (Counter("aa"), len, Counter("aa")),
-        ({1}, len, {1}),
-        (bytearray(b"a"), len, b"a"),
-    ],
-)
+@pytest.mark.parametrize("value", [{"id": 7}, [1, 2], Counter("aa"), {1}, deque([1]), bytearray(b"a")])
 @virtually
-async def test_it_gets_what_its_step_has_added_and_what_that_has_consumed(
-    world, value, step, expected
-) -> None:
+async def test_it_gets_a_container_as_its_step_got_it(world, value) -> None:
     got = []
 
     async def order(run: Run) -> None:
         own = value.copy()
-        await run.step(lambda each: step(each[0]), (own,), undo=got.append)
+        await run.step(len, (own,), undo=got.append)
         own.clear()
         raise Refused("no")
 
     await outcome(world, order)
-    assert got == [(expected,)]
+    assert got == [(value,)]
+    assert type(got[0][0]) is type(value)
+
+
+@dataclass(slots=True)
+class Line:
+    kilos: int
+
+
+class Order(BaseModel):
+    lines: list[Line]
+    note: str = ""
+
+
+@virtually
+async def test_it_gets_a_model_as_its_step_got_it(world) -> None:
+    got = []
+
+    async def order(run: Run) -> None:
+        own = Order(lines=[Line(1), Line(2)])
+        await run.step(repr, own, undo=got.append)
+        own.note, own.lines[1].kilos = "later", 3
+        raise Refused("no")
+
+    await outcome(world, order)
+    assert got[0].model_dump(exclude_unset=True) == {"lines": [{"kilos": 1}, {"kilos": 2}]}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
-
 import pytest
 from pydantic import BaseModel, computed_field
 
@@ -12,19 +10,6 @@ from quorumlog.transactions import to_payload
 from tests.library.workflows.world import World, outcome, running, virtually
 
 pytestmark = pytest.mark.parametrize("is_remedied", [False, True])
-
-
-@virtually
-async def test_a_step_changes_what_its_undo_gets(world: World, caplog, is_remedied: bool) -> None:
-    def take(wanted: dict) -> None:
-        (deepcopy(wanted) if is_remedied else wanted)["apples"] = 0
-
-    async def order(run: Run) -> None:
-        for _ in range(2):
-            await run.step(take, {"apples": 3}, undo=print)
-
-    await outcome(world, order)
-    assert caplog.text.count("copy.deepcopy(argument)") == (not is_remedied)
 
 
 @virtually

@@ -29,6 +29,7 @@ from .scopes import Operation, Work
 from .signals import Gone, Halted, Held, ResultLost
 from .tasks import start_task
 from .timeouts import Timeout
+from .withheld import LOST
 
 if TYPE_CHECKING:
     from .execution import Execution
@@ -105,7 +106,8 @@ class Attempts:
     def outcome(self) -> Entry | None:
         """Once the task has ended without an error: the entry to append, if there is one."""
         own = None if self.task.cancelled() else self.task.result()
-        return own if own and own.kind != "failed" else self.completion or own
+        entry = own if own and own.kind != "failed" else self.completion or own
+        return entry and self.execution.withheld.to_store(entry)
 
     def stop(self, *, interrupt: bool = False) -> None:
         """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
@@ -185,6 +187,8 @@ class Attempts:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
             except Halted as error:
+                if isinstance(error, ResultLost):
+                    self.execution.append(Entry("attempt", operation.id, attempts=attempts, error=LOST))
                 # An operator can complete only a step or a compensation that the history has.
                 if isinstance(error, ResultLost) or self.is_undo:
                     self._report(error, began, None)

@@ -89,7 +89,7 @@ class Step(NamedTuple):
         def act() -> Awaitable[Any]:
             return call(bind(function, *arguments), self._barrier(entry, "action"), returns)
 
-        invocation = Invocation(self.execution, entry.name, function, arguments, act)
+        invocation = Invocation(self.execution, entry, function, arguments, act)
         if undo is not None:
             invocation.keep_arguments()
             if kind == "step" and wants_result(undo):

@@ -43,6 +43,11 @@ class Places:
         self._line: dict[str, asyncio.Event] = {}
         self._awaited_line: dict[str, asyncio.Event] = {}
 
+    @property
+    def first_in_line(self) -> str:
+        """The workflow that gets the next slot; "" if none waits for one."""
+        return next(iter(self._awaited_line or self._line), "")
+
     @asynccontextmanager
     async def one(self, gid: str) -> AsyncIterator[None]:
         """Wait for a slot, and hold it while the workflow `gid` runs in this task."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context
@@ -54,6 +55,14 @@ more. They would not run any sooner, and each takes about 25 KB."""
 SUSPEND_AFTER_S: Final = 10.0
 CANCEL_S_MAX: Final = 1.0
 """How long cancelled steps get to end, after the grace period of a shutdown."""
+FULL_S: Final = 10.0
+"""A workflow needs attention once it has been first in line for this long, while all threads only wait."""
+
+_FULL: Final = (
+    "it cannot begin: all threads of its worker are taken by waiting workflows that stay in memory, {number} of"
+    " them of the function {function}. Declare that with suspend=True if a restart does it no harm, or move the"
+    " wait out of its `try` or `with`. The worker logs the reasons at the level DEBUG"
+)
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -96,6 +105,8 @@ class Worker(ServiceClient):
         self._on_probation = ""
         self._stable_at = asyncio.get_running_loop().time() + min(settings.patience_s, STABLE_S_MAX)
         self._is_leaving = False
+        self._first_in_line = "", 0.0
+        """The workflow that gets the next thread, and since when it is that."""
 
     # --- the life cycle -------------------------------------------------------------------------------------
 
@@ -146,6 +157,7 @@ class Worker(ServiceClient):
                 check_at = loop.time() + HEARTBEAT_INTERVAL_S
                 old_s = loop.time() - HEARTBEAT_INTERVAL_S
                 own = [gid for gid in take_turns(self.executions) if self.executions[gid].began_s < old_s]
+                self._flag_if_full(loop.time())
             try:
                 claims = self._hear(await self._heartbeat(interval_s, own))
                 last_problem, accepted_s = "", loop.time()
@@ -195,6 +207,20 @@ class Worker(ServiceClient):
         room = self._settings.running_max - self._suspender.working - len(self._claiming)
         backlog = self.connection.backlog + self._suspender.excess
         return int(max(0, min(room, max(BACKLOG_MAX - backlog, CLAIMS_MIN))))
+
+    def _flag_if_full(self, now_s: float) -> None:
+        """Report it if waiting workflows keep the others from getting a thread."""
+        gid = self._places.first_in_line
+        if gid != self._first_in_line[0]:
+            self._first_in_line = gid, now_s
+        elif gid in self.executions and now_s >= self._first_in_line[1] + FULL_S:
+            holders = [each for each in self.executions.values() if each.definition is not None]
+            if holders and all(each.is_waiting for each in holders):
+                [(function, number)] = Counter(each.claimed["function"] for each in holders).most_common(1)
+                attention = _FULL.format(number=number, function=function)
+                logger.error("workflow %s needs attention: %s", gid, attention)
+                self.executions[gid].health.flag("full", attention)
+                self._first_in_line = gid, inf
 
     def _hear(self, news: Answer) -> list[asyncio.Task[bool]]:
         """Act on hints, and return the new claims of free workflows."""
@@ -282,6 +308,7 @@ class Worker(ServiceClient):
                 await asyncio.wait([earlier])
             self._inherit_overdue(execution)
             async with self._places.one(gid):
+                execution.health.flag("full", "")
                 outcome = await self._run(execution)
         except Gone:
             if steps := [each.task for each in execution.running.values()]:
@@ -325,6 +352,7 @@ class Worker(ServiceClient):
                 if execution.replay.has_rollback and execution.replay.is_blank:  # nothing to compensate
                     raise Cancelled from None
                 execution.fail(Halted(f"an argument that it was started with is {error}"))
+            execution.arguments = (*args, *kwargs.values())
             branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
             return await branch.run(lambda: function(Run(branch), *args, **kwargs))
 
