@@ -8,7 +8,7 @@ from coordinator import cron, schedules
 from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
-from coordinator.api.fields import Fields, parse
+from coordinator.api.fields import Fields
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
@@ -16,7 +16,7 @@ from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest
 from coordinator.storage.workflows import Schedule
-from quorumlog._protocol.commands import read_limits, read_name
+from quorumlog._protocol.commands import read_arguments, read_limits, read_name
 
 ONE: Final = "/v1/schedules/{name}"
 CRON_CHARACTERS_MAX: Final = 256
@@ -44,14 +44,13 @@ class Schedules:
 
     async def put(self, request: Request) -> Response:
         body = bodies.read_body(request)
-        parse(body.text("arguments"), "arguments")
         missed = body.text("missed")
         if missed not in cron.MISSED:
             raise BadRequest(f"missed must be one of {', '.join(cron.MISSED)}")
         schedule = Schedule(
             read_name(body, "service"),
             read_name(body, "function"),
-            body.text("arguments"),
+            read_arguments(body),
             _cron(body),
             read_name(body, "zone"),
             missed,  # type: ignore[arg-type]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final
 
 from coordinator.api import bodies
 from coordinator.api.access import Role
@@ -64,15 +64,12 @@ class Workflows:
         )
         start.transaction.trace = read_trace(request.headers)
         flows, gid = self._coordinator.workflows, start.transaction.gid
-        match parse(json_text(body, "arguments"), "arguments"):
-            case [list(args), dict(kwargs)] as arguments:
-                if not start.digest:  # the sender is not our library, and may write the same JSON differently
-                    hashed = starts.hash_arguments(args, kwargs)
-                    start.transaction.canonical_digest = _digest(client.service, start.run.function, hashed)
-                with TRANSLATING_ERRORS:
-                    found = await flows.start(client, start, request.scope)
-            case _:
-                raise BadRequest('arguments must be JSON like [[1, 2], {"name": 3}]: positional and named')
+        arguments: Any = parse(json_text(body, "arguments"), "arguments")
+        if not start.digest:  # the sender is not our library, and may write the same JSON differently
+            hashed = starts.hash_arguments(*arguments[:2])
+            start.transaction.canonical_digest = _digest(client.service, start.run.function, hashed)
+        with TRANSLATING_ERRORS:
+            found = await flows.start(client, start, request.scope)
         if isinstance(found, Taken) and parse(found.arguments, "arguments") != arguments:
             raise IdTaken(f"there is another transaction with the id {gid}: other arguments")
         return answer({})

@@ -62,8 +62,8 @@ def as_in_a_call(arguments: str | None) -> str:
     text = arguments or "[[], {}]"
     with suppress(ValueError, RecursionError):
         match json.loads(text):
-            case [list(), dict()]:
-                positional, named = map(_members, _members(text.strip()))
+            case [list(), dict()] | [list(), dict(), dict()]:  # the third item has corrections
+                positional, named = map(_members, _members(text.strip())[:2])
                 pairs = zip(named[::2], named[1::2], strict=True)
                 return ", ".join([*positional, *(f"{json.loads(name)}={value}" for name, value in pairs)])
     return text

@@ -1,8 +1,8 @@
-"""Values that JSON cannot represent exactly are accepted, and none is used with a wrong value."""
+"""Values that JSON cannot represent exactly come back as they were, or are refused."""
 
 import json
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
 from enum import Enum, IntEnum
@@ -14,8 +14,8 @@ from pydantic import BaseModel, Field, Json, SecretStr, computed_field, field_se
 from pydantic.alias_generators import to_camel
 
 from quorumlog import Saga, from_json
-from quorumlog.values import NotStorable, from_stored, to_exact_json, to_stored
-from quorumlog.workflows.arguments import decode_arguments, encode_arguments
+from quorumlog.values import Lost, NotStorable, from_stored, to_exact_json, to_stored
+from quorumlog.workflows.arguments import decode_arguments, encode_arguments, hashes_of_start, untyped
 from tests.library.value_types import Account, Cents, Hidden, Holder, Line, LongLine, Loose, Private, Split
 
 DAY = date(2026, 1, 2)
@@ -170,33 +170,89 @@ def test_a_result_that_does_not_match_its_annotation_arrives_as_it_is(value, ann
         to_stored(value, "it", annotation, is_input=True)
 
 
+class SameLine(Line): ...
+
+
+class ById(Hidden):
+    def __eq__(self, other):
+        return isinstance(other, ById)
+
+
+@dataclass
+class Uncompared:
+    when: Any = field(compare=False)
+
+
+@pytest.mark.parametrize("is_input", [False, True])
 @pytest.mark.parametrize(
-    ("value", "annotation", "use"),
+    ("value", "annotation", "message"),
     [
-        (Account(), Account, lambda got: got.token.get_secret_value()),
-        ([Account()], Any, lambda got: f"Bearer {got[0]['token']}"),
-        ({"a": Account()}, dict[str, Account], lambda got: payload(got)),
-        ({"value": Account()}, Loose, lambda got: got.value["token"] == ""),
-        (Hidden(cost=7), Hidden, lambda got: got.cost == 7),
-        (Cents(amount=1), Cents, lambda got: bool(got.amount)),
-        (Private().counted(), Private, lambda got: str(got._count)),
-        (Loose(value=Colour.RED), Loose, lambda got: got.value == Colour.RED),
-        (LongLine(metres=2), Line, lambda got: got.metres),
-        ({1: "a", "1": "b"}, Any, lambda got: got[1]),
+        (Account(), Account, r"at \.token: .* Leave the secret out"),
+        ([Account()], Any, r"at \[0\]\.token: .* Leave the secret out"),
+        ({"value": Account()}, Loose, r"at \[\.\.\.\]\.token: .* Leave the secret out"),
+        (Hidden(cost=7), Hidden, r"at \.cost: .* not private, excluded"),
+        ([ById(cost=7)], list[ById], r"at \[0\]\.cost"),
+        ([Uncompared(DAY)], list[Uncompared], r"at \[0\]\.when: .* Annotate it"),
+        (Cents(amount=1), Cents, r"at \.amount: .* changed by its own code"),
+        (Private().counted(), Private, r"at \._count: .* not private"),
+        (Loose(value=Colour.RED), Loose, r"at \.value: .* Annotate it"),
+        (LongLine(metres=2), Line, "Convert it to Line, or annotate it as LongLine"),
+        (Holder(line=SameLine()), Holder, r"at \.line: .* Convert it to Line"),
+        (Line(), Charge, "Correct the value or its annotation"),
+        ({1: "a", "1": "b"}, Any, "a key of type int"),
+        (Lost("an attribute of a refusal"), Any, "Convert it to JSON"),
     ],
 )
-def test_a_part_that_is_lost_raises_only_when_it_is_used(value, annotation, use):
-    assert "hunter2" not in to_stored(value, "it", annotation)
-    got = deepcopy(restored(value, annotation))
-    for each in (got, restored(got, annotation)):  # a workflow may return what it got
+def test_what_would_not_come_back_is_refused(value, annotation, message, is_input):
+    with pytest.raises(NotStorable, match=message) as raised:
+        to_stored(value, "it", annotation, is_input=is_input)
+    assert "hunter2" not in str(raised.value)
+
+
+ACCOUNT = '{"name": "ada", "token": "**********"}\n[[["token"], "lost", "a secret would arrive masked"]]'
+LONG_LINE = '{"piece_count": 3, "metres": 2}\n[[[], "lost", "its LongLine would arrive as Line"]]'
+HIDDEN = '{}\n[[["cost"], "lost", "at .cost, its int would arrive with another value"]]'
+
+
+@pytest.mark.parametrize(
+    ("text", "annotation", "use"),
+    [
+        (ACCOUNT, Account, lambda got: got.token.get_secret_value()),
+        (ACCOUNT, Account, payload),
+        (ACCOUNT, Any, lambda got: f"Bearer {got['token']}"),
+        (HIDDEN, Hidden, lambda got: got.cost == 7),
+        (LONG_LINE, Line, lambda got: got.metres),
+    ],
+)
+def test_a_placeholder_of_an_earlier_release_can_be_passed_on_but_not_used(text, annotation, use):
+    got = deepcopy(from_stored(text, annotation))
+    as_argument = from_stored(to_stored(got, "it", annotation, is_input=True), annotation)
+    for each in (got, restored(got, annotation), as_argument):
         with pytest.raises(NotStorable):
             use(each)
 
 
-def test_the_other_parts_can_be_used():
-    assert restored(Account(), Account).name == restored(Account())["name"] == "ada"
-    assert restored(LongLine(pieceCount=3), Line).piece_count == 3
-    assert payload(restored(Hidden(cost=7), Hidden)) == "{}"
+def test_the_parts_beside_such_a_placeholder_can_be_used():
+    account = from_stored(ACCOUNT, Account)
+    assert account.name == restored(account)["name"] == "ada"
+    assert isinstance(restored(account)["token"], Lost)
+    assert from_stored(LONG_LINE, Line).piece_count == 3
+    assert payload(from_stored(HIDDEN, Hidden)) == "{}"
+
+
+def test_a_start_with_a_placeholder_is_retried_with_the_json_of_its_model():
+    def order(run, line: Line): ...
+
+    old = json.dumps([[{"piece_count": 3, "metres": 2}], {}, {"0": [[[], "lost", "a subclass"]]}])
+    new = encode_arguments(order, [LongLine(pieceCount=3, metres=2).model_dump(mode="json")], {})
+    assert len({hashes_of_start("1", "order", order, text)["fingerprint"] for text in (old, new)}) == 1
+
+
+@pytest.mark.parametrize("model", [Loose(value=DAY), Hidden(cost=7), Private().counted(), Charge(amount=1)])
+def test_a_start_by_name_refuses_a_model_that_json_would_change(model):
+    with pytest.raises(NotStorable, match="model_dump"):
+        encode_arguments(untyped, [{"a": [model]}], {})
+    assert encode_arguments(untyped, [Line(), DAY], {}) == '[[{"pieceCount": 1}, "2026-01-02"], {}]'
 
 
 def test_arguments_are_restored_too():

@@ -12,6 +12,7 @@ from tests.support.coordinator.guarded import Api
 from tests.support.coordinator.world import World, virtually
 
 START = {"service": "shop", "gid": "g", "function": "order", "arguments": '[[1], {"a": 2, "b": 3}]'}
+SCHEDULE = START | {"schedule": "daily", "cron": "0 0 * * *", "zone": "UTC", "missed": "last"}
 MESSAGE = {"service": "shop", "gid": "g", "name": "item", "message_id": "m", "data": "1"}
 NO_JSON = ["{", "NaN", "[" * 100_000, "1 2", "\ud800", "1" * 5_000 + "x"]
 
@@ -51,6 +52,17 @@ async def test_a_start_is_idempotent_however_its_arguments_are_written() -> None
         assert (await claim(api))["arguments"] == START["arguments"]
 
 
+@pytest.mark.parametrize(
+    "correction", ['[[], "keys", []]', '[["1"], "lost", "as 0.12.0 has put it into outboxes"]']
+)
+@virtually
+async def test_arguments_keep_their_corrections(correction: str) -> None:
+    async with World() as world:
+        api, arguments = Api(world), f'[[{{"1": 2}}], {{}}, {{"0": [{correction}]}}]'
+        assert [await post(api, "start", START | {"arguments": arguments}) for _ in range(2)] == [200] * 2
+        assert (await claim(api))["arguments"] == arguments
+
+
 @virtually
 async def test_the_limits_are_the_worker_s_and_not_the_caller_s() -> None:
     async with World() as world:
@@ -72,10 +84,14 @@ async def test_arguments_and_data_of_the_wrong_form() -> None:
             "[[]]",
             "[{}, []]",
             "[[], {}, 3]",
+            '[[1], {}, {"0": [3]}]',
+            '[[1], {}, {"0": [[[], "unconverted", null]]}]',
             '{"a": 1}',
             [[], {}],
         ):
             assert await post(api, "start", START | {"arguments": arguments}) == 400, arguments
+            assert await post(api, "schedule", SCHEDULE | {"arguments": arguments}) == 400, arguments
+        assert await post(api, "schedule", SCHEDULE) == 200
         assert await post(api, "message", MESSAGE) == 404
         assert await post(api, "start", START) == 200
         for data in (*NO_JSON, {"a": 1}):

@@ -195,7 +195,7 @@ def test_a_missing_message_is_named() -> None:
     ("options", "text"),
     [
         ({"messages": {"item": "apple"}}, "a list of values for each name"),
-        ({"messages": {"item": [{3}]}}, "a message cannot be sent as JSON"),
+        ({"messages": {"item": [object()]}}, "a message cannot be sent as JSON"),
         ({"workers": [collects]}, "`workers` is a list of `Workflows`"),
         ({"rounds": 0}, "`rounds` must be at least 1"),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from datetime import date
 from itertools import count
 
 import pytest
@@ -60,6 +61,37 @@ async def impatient(run: Run, timeout_s: float) -> str:
         return await run.receive("item", timeout_s=timeout_s)
     except TimeoutError:
         return "nothing"
+
+
+@flows.workflow
+async def tally(run: Run, counts: dict) -> list:
+    return [*counts]
+
+
+def test_a_start_with_corrections_and_a_fingerprint(database) -> None:
+    def start() -> None:
+        with database.transaction() as connection:
+            with pytest.raises(ValueError, match="the coordinator would reject this start"):
+                shop.start_in_transaction(connection, "tally", "tally-1", **{"\ud800": 1})
+            shop.start_in_transaction(connection, tally, "tally-1", {7: 1}, fingerprint="a")
+
+    assert {outcome.result[0] for outcome, _ in database.everywhere(tally, start=start)} == {7}
+
+
+def first_day() -> date:
+    return date(2030, 1, 1)
+
+
+@flows.workflow
+async def deliver(run: Run) -> int:
+    assert await run.step(first_day) == date(2030, 1, 1)
+    return (await run.receive("day", returns=date)).year
+
+
+def test_dates_are_converted_as_in_a_real_worker() -> None:
+    everywhere(
+        deliver, messages={"day": [date(2030, 1, 2)]}, check=lambda outcome: outcome.result in (None, 2030)
+    )
 
 
 def test_what_is_committed_arrives_once_and_in_order(database) -> None:

@@ -1,10 +1,12 @@
-"""A result halts a workflow only if that uses a part which could not be stored."""
+"""A result comes back as it was, or halts its workflow in the first run."""
 
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from quorumlog import Run, Workflows, testing
+import pytest
+
+from quorumlog import NeedsAttention, Run, Workflows, testing
 from tests.library.value_types import Account
 from tests.library.workflows.stories import story
 from tests.library.workflows.world import Process, World, outcome, virtually
@@ -36,16 +38,30 @@ async def test_a_transaction_stores_its_result_like_a_step(world: World, tmp_pat
         return sqlite3.connect(tmp_path / "db")
 
     def sign_up(cursor: sqlite3.Cursor) -> Account:
+        cursor.execute("CREATE TABLE accounts (name)")
         return Account()
 
-    async def order(run: Run) -> list[object]:
-        account = await run.transaction(connect, sign_up)
+    async def order(run: Run) -> None:
         prices = await run.transaction(connect, lambda cursor: {7: 30})
-        return [account.name, prices[7], prices["7"]]
+        assert prices[7] == prices["7"] == 30
+        await run.transaction(connect, sign_up)
 
-    assert await outcome(world, order) == ["ada", 30, 30]
+    with pytest.raises(NeedsAttention, match=r"sign_up .* at \.token: .* Leave the secret out"):
+        await outcome(world, order)
     with closing(connect()) as database:
-        assert "hunter2" not in "".join(database.iterdump())
+        assert "accounts" not in "".join(database.iterdump())
+
+
+@virtually
+async def test_a_step_whose_result_would_not_come_back_halts_at_once(world: World) -> None:
+    def sign_up() -> Account:
+        return Account()
+
+    async def order(run: Run) -> None:
+        await run.step(sign_up)
+
+    with pytest.raises(NeedsAttention, match=r"the result of step sign_up .* Leave the secret out"):
+        await outcome(world, order)
 
 
 def count_statuses() -> dict:

@@ -114,10 +114,27 @@ def read_message(body: Fields) -> tuple[str, str, str]:
     return name, read_data(body), message_id
 
 
+def read_arguments(body: Fields, field: str = "arguments") -> str:
+    """Return the arguments of a workflow as JSON. The library may add their corrections as a third item."""
+    arguments = json_text(body, field)
+    match parse(arguments, field):
+        case [list(), dict()]:
+            return arguments
+        case [list(), dict(), dict(corrections)] if all(map(_are_corrections, corrections.values())):
+            return arguments
+    raise BadRequest(f'{field} must be JSON like [[1, 2], {{"name": 3}}]: positional and named')
+
+
+def _are_corrections(value: object) -> bool:
+    """Those of an argument never bypass its annotation, as that of the kind "unconverted" would."""
+    return isinstance(value, list) and all(
+        isinstance(each, list) and len(each) == 3 and each[1] in ("keys", "type", "lost") for each in value
+    )
+
+
 def read_call(body: Fields) -> tuple[Run, str]:
     """Return the first state of the workflow that a request starts, and its arguments as JSON."""
-    function, arguments = read_name(body, "function"), json_text(body, "arguments")
-    parse(arguments, "arguments")
+    function, arguments = read_name(body, "function"), read_arguments(body)
     at_once, per_minute = read_limits(body)
     queue = function if at_once or per_minute else ""
     return Run("", 0, queue=queue, at_once=at_once, per_minute=per_minute, function=function), arguments
@@ -144,9 +161,7 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
     if "restart" in names:
         dropped = Fields(fields.mapping("restart"), "restart")
         restart = Restart(*(dropped.number(name, TIME_MAX) for name in ("entries", "messages", "bytes")))
-        text = fields.text("data")
-        if not isinstance(parse(text, "data"), list):
-            raise BadRequest("data must have the arguments of the next run")
+        text = read_arguments(fields, "data")
     if progress:
         parse(progress, "progress")
     if len(progress) > PROGRESS_BYTES_MAX:

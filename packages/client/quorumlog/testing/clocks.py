@@ -41,6 +41,19 @@ class BiasedRandom(random.Random):
         return int(self.random() * number)
 
 
+class _Like(type):
+    """The metaclass of a fake that is like its base class, also as a constructor and in an annotation."""
+
+    def __instancecheck__(cls, value: object) -> bool:
+        return isinstance(value, cls.__mro__[1])
+
+    def __call__(cls, *arguments: Any, **options: Any) -> Any:
+        return cls.__mro__[1](*arguments, **options)
+
+    def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
+        return handler.generate_schema(cls.__mro__[1])
+
+
 class Clocks:
     """Provides the fakes, and records which are read outside steps. `unix_s` returns the virtual time."""
 
@@ -73,11 +86,7 @@ class Clocks:
 
         clocks = self
 
-        class Like(type):
-            def __instancecheck__(cls, value: object) -> bool:
-                return isinstance(value, cls.__mro__[1])
-
-        class Datetime(datetime.datetime, metaclass=Like):
+        class Datetime(datetime.datetime, metaclass=_Like):
             @classmethod
             def now(cls, tz: datetime.tzinfo | None = None) -> Any:
                 return clocks._now("datetime.now()", tz)
@@ -90,7 +99,7 @@ class Clocks:
             def utcnow(cls) -> Any:
                 return clocks._now("datetime.utcnow()", datetime.UTC).replace(tzinfo=None)
 
-        class Date(datetime.date, metaclass=Like):
+        class Date(datetime.date, metaclass=_Like):
             @classmethod
             def today(cls) -> Any:
                 return clocks._now("date.today()").date()

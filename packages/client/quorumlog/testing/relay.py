@@ -158,7 +158,7 @@ class SimulatedRelay:
         """Replaces `Nodes.post_native`."""
         coordinator, request = self._simulation.coordinator, json.loads(body)
         try:
-            if path.endswith("/start"):
+            if "function" in request:
                 coordinator.start(request | trace_fields(trace))
             else:
                 coordinator.send_message(*(request[name] for name in ("gid", "name", "message_id", "data")))

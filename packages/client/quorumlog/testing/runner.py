@@ -91,7 +91,7 @@ def set_up(
         start or workflow._call(GID, arguments, {}),
         services or {},
         {name: to_json(value, "an event", Any) for name, value in (events or {}).items()},
-        [(name, to_json(each, "a message", Any)) for name, sent in (messages or {}).items() for each in sent],
+        [(name, to_json(each, "a message")) for name, sent in (messages or {}).items() for each in sent],
         [each._flows if isinstance(each, SyncWorkflows) else each for each in workers],
         rounds,
         outbox,

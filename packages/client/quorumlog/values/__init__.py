@@ -7,8 +7,9 @@ than JSON.
 The sender enforces the rule by decoding what it has encoded, and comparing.
 
     codec.py       `to_json` and `from_json`
-    stored.py      `to_stored` and `from_stored`, which add corrections for what JSON would change
+    stored.py      `to_stored` and `from_stored`, which correct what JSON would change, or refuse it
     stand_ins.py   what a workflow gets in place of a part that JSON has changed
+    migrations.py  reads the placeholders that earlier releases stored
     adapters.py    decides which annotations need a conversion, and has pydantic build it
     equality.py    finds where a decoded value differs from the original
     parts.py       walks through the items and fields of a value
@@ -22,7 +23,7 @@ from .errors import InvalidValue, NotStorable
 from .parts import is_model
 from .signatures import parameter_types, parameters_of, result_type, signature_of
 from .stand_ins import Lost
-from .stored import STANDARD_TYPES, from_stored, to_stored
+from .stored import STANDARD_TYPES, check_models, from_stored, to_stored
 
 __all__ = [
     "STANDARD_TYPES",
@@ -30,6 +31,7 @@ __all__ = [
     "InvalidValue",
     "Lost",
     "NotStorable",
+    "check_models",
     "from_json",
     "from_json_strict",
     "from_stored",

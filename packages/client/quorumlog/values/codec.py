@@ -96,13 +96,14 @@ def _check_round_trip(value: Any, text: str, annotation: Any) -> None:
     try:
         received = from_json(text, annotation) if value is not None else None
     except InvalidValue as error:
-        raise _refusal("", f"it is {error}") from None
+        raise _refusal("", f"it is {error}. Correct the value or its annotation") from None
     if not is_converted(annotation):
         if difference := find_difference(value, received, models_as_dicts=True):
             raise _refusal(difference.place, f"{difference.change}. Annotate it with its exact type")
-    # A sender may also pass the JSON form of the annotated type, such as a dict for a model.
-    elif (difference := find_difference(value, received)) and find_difference(value, json.loads(text)):
-        raise _refusal(difference.place, difference.change)
+    elif difference := next(differences(value, received, by_parts=True), None):
+        # A sender may also pass the JSON form of the annotated type, such as a dict for a model.
+        if find_difference(value, json.loads(text)):
+            raise _refusal(difference.place, f"{difference.change}. {difference.cure}")
 
 
 def _refusal(path: str, reason: str) -> NotStorable:
@@ -145,7 +146,8 @@ class _ExactEncoder:
         """Return the first form that an object's class reads back, and its options. Names precede aliases."""
         kind = type(value)
         if adapter_for(kind) is None:
-            raise _refusal(path, f"pydantic does not know the class {kind.__name__}, or one of its fields")
+            unknown = f"pydantic does not know the class {kind.__name__}, or one of its fields"
+            raise _refusal(path, f"{unknown}. Convert it to JSON, a dataclass or a model")
         usual = _dump(value, path)
         is_own_form = overrides(kind, "model_dump")
         for by_name, by_alias, round_trip in product(

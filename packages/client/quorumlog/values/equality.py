@@ -10,10 +10,13 @@ from typing import Any, Final, NamedTuple
 from .errors import NotStorable
 from .parts import Path, is_model, parts_of, step_to
 
-JSON_TYPES: Final = (dict, list, str, int, float, bool, type(None))
+_SCALARS: Final = (str, int, float, bool, type(None))
+JSON_TYPES: Final = (dict, list, *_SCALARS)
 
 MISSING: Final[Any] = object()
 """Stands for a field or an item that would not arrive."""
+
+MASKED_CURE: Final = "Leave the secret out, and read it in the step that needs it"
 
 
 class Difference(NamedTuple):
@@ -27,6 +30,18 @@ class Difference(NamedTuple):
     place: str = ""
     """The path for a message, without the keys of dicts: `.lines[2].price`, or "" for the whole value."""
 
+    @property
+    def cure(self) -> str:
+        """What the sender can do about it."""
+        sent, received = type(self.sent), type(self.received)
+        if hasattr(sent, "get_secret_value"):
+            return MASKED_CURE
+        if sent is not received and received not in JSON_TYPES and self.received is not MISSING:
+            return f"Convert it to {received.__name__}, or annotate it as {sent.__name__}"
+        if (sent is received and parts_of(self.sent) is None) or self.received is MISSING:
+            return "Use a class in which this field is not private, excluded, or changed by its own code"
+        return "Annotate it with its exact type, in a field that is not private or excluded, or convert it"
+
 
 def find_difference(sent: Any, received: Any, *, models_as_dicts: bool = False) -> Difference | None:
     """Return the first of `differences`, or None."""
@@ -35,12 +50,15 @@ def find_difference(sent: Any, received: Any, *, models_as_dicts: bool = False) 
     return next(differences(sent, received, models_as_dicts=models_as_dicts), None)
 
 
-def differences(sent: Any, received: Any, *, models_as_dicts: bool = False) -> Iterator[Difference]:
+def differences(
+    sent: Any, received: Any, *, models_as_dicts: bool = False, by_parts: bool = False
+) -> Iterator[Difference]:
     """Yield the differences between two values, each before those of its parts. A tuple may become a list.
 
-    With `models_as_dicts`, a pydantic model may have become a dict.
+    With `models_as_dicts`, a pydantic model may have become a dict. With `by_parts`, each field is compared,
+    also if a class's own `==` ignores it.
     """
-    if _is_equal(sent, received):
+    if not (by_parts and type(sent) not in _SCALARS and parts_of(sent)) and _is_equal(sent, received):
         return
     if models_as_dicts and hasattr(type(sent), "model_dump") and type(received) in JSON_TYPES:
         return  # a RootModel may have become any of them
@@ -62,7 +80,8 @@ def differences(sent: Any, received: Any, *, models_as_dicts: bool = False) -> I
     if len(received_parts) > len(sent_parts) and _kind(sent) is _kind(received):
         yield Difference(sent, received, "it would arrive with further items")
     for position, (key, part) in enumerate(sent_parts.items()):
-        for found in differences(part, received_parts.get(key, MISSING), models_as_dicts=models_as_dicts):
+        arrived = received_parts.get(key, MISSING)
+        for found in differences(part, arrived, models_as_dicts=models_as_dicts, by_parts=by_parts):
             place = "[...]" if isinstance(sent, Mapping) else f"[{key}]" if _kind(sent) is list else f".{key}"
             yield found._replace(path=(step_to(key, position), *found.path), place=place + found.place)
 

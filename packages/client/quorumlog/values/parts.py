@@ -37,6 +37,18 @@ def step_to(key: Any, position: int) -> str | int:
     return key if isinstance(key, str) else position
 
 
+def place_of(value: Any, path: Path) -> str:
+    """Return a path for a message, without the keys of dicts, which are data: `.lines[2].price`."""
+    place = ""
+    for step in path:
+        parts = parts_of(value) or {}
+        place += (
+            "[...]" if isinstance(value, Mapping) else f".{step}" if isinstance(step, str) else f"[{step}]"
+        )
+        value = parts[step] if isinstance(step, str) else [*parts.values()][step]
+    return place
+
+
 def walk(value: Any, path: Path = (), around: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
     """Yield a value and all its parts. `around` has the ids of those that contain it, to leave cycles."""
     if id(value) not in around:

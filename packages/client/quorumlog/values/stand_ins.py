@@ -6,18 +6,13 @@ import json
 from typing import Any, NoReturn
 
 from .errors import NotStorable
-from .parts import is_model
 
 
 class Lost:
-    """Stands for a part that was not stored, such as a secret. It can be passed on, but any use raises.
+    """Stands for what was not stored, such as an attribute of a refusal. Any use raises."""
 
-    If it stands for a model that has arrived as another class, the fields of that class can be read.
-    """
-
-    def __init__(self, reason: str, arrived: Any = None) -> None:
+    def __init__(self, reason: str) -> None:
         self._reason = reason
-        self._arrived = arrived
 
     def __repr__(self) -> str:
         return f"<not stored: {self._reason}>"
@@ -25,8 +20,6 @@ class Lost:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # `copy` and others look for optional methods
             raise AttributeError(name)
-        if is_model(self._arrived) and name in type(self._arrived).model_fields:
-            return getattr(self._arrived, name)
         return self._refuse()
 
     def _refuse(self, *_: object) -> NoReturn:
@@ -34,10 +27,6 @@ class Lost:
 
     # Operators that are not listed raise TypeError by themselves.
     __bool__ = __eq__ = __hash__ = __str__ = __format__ = __iter__ = __len__ = __getitem__ = _refuse
-
-    def as_arrived(self) -> Any:
-        """Return the wrong value that this hides, so that it can be stored again."""
-        return self._arrived
 
 
 class RestoredKeys(dict[Any, Any]):

@@ -4,6 +4,8 @@ It is the value's JSON. If that alone would give another value, a second line li
 
     {"202": 98, "400": 2}
     [[[], "keys", []]]
+
+A value that no correction restores is refused.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -22,17 +24,18 @@ from uuid import UUID
 from .._protocol.stored_text import join_stored, split_stored
 from .adapters import is_converted
 from .codec import from_json, masks_in, to_json, to_text
-from .equality import JSON_TYPES, MISSING, Difference, differences, find_difference
+from .equality import JSON_TYPES, MASKED_CURE, MISSING, Difference, differences, find_difference
 from .errors import InvalidValue, NotStorable
-from .parts import Path, is_model, replace, walk
-from .stand_ins import Lost, RestoredKeys
+from .migrations import Placeholder, without_placeholders
+from .parts import Path, is_model, parts_of, place_of, replace, walk
+from .stand_ins import RestoredKeys
 
 STANDARD_TYPES: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (date, datetime, time, timedelta, Decimal, UUID, set, frozenset)
 }
 """The types that are restored by their name."""
 
-_MASKED: Final = "a secret would arrive masked"
+_LOST_BEFORE: Final = "it was lost before"
 _CONVERTED_KEY: Final = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
 """Matches each key in JSON that may not have been a string. Most values have none."""
 
@@ -42,17 +45,20 @@ class _Correction(NamedTuple):
 
     path: Path
     kind: Literal["unconverted", "keys", "type", "lost"]
-    """Ignore the annotation, parse the keys of a dict, convert to a standard type, or put `Lost` there."""
+    """Ignore the annotation, parse the keys of a dict, convert to a standard type, or keep a placeholder."""
     detail: Any = None
     """The keys that remain strings, the name of the type, or the reason for the loss."""
+
+
+class _Uncorrectable(Exception):
+    """No correction restores a part of a value. The arguments are its place, and the reason with the cure."""
 
 
 def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False) -> str:
     """Return the text from which `from_stored` restores a value. Raises NotStorable, which names it `what`.
 
-    A result may never be used, and its work is done. So one that consists of JSON and models is always
-    stored, and a part that cannot be restored raises when it is used. The sender of an input can still
-    correct it, so that is refused if it has a masked secret or does not match the annotation.
+    A result's work is done, so one that is JSON is stored even if it does not match the annotation. The
+    sender of an input can still correct that.
     """
     try:
         text = to_json(value, what, annotation)
@@ -61,12 +67,27 @@ def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False)
     except NotStorable as error:
         refusal = error
     try:
-        text, corrections = _encode(_with_plain_dicts(value), annotation)
+        return join_stored(*_encode(_with_plain_dicts(value), annotation, is_input=is_input))
+    except _Uncorrectable as error:
+        place, reason = error.args
+        raise NotStorable(f"{what} cannot be stored{place and f' at {place}'}: {reason}") from None
     except Exception:  # also from a serializer; the first refusal has the place, and shows no data
         raise refusal from None
-    if is_input and any(each.kind == "unconverted" or each.detail == _MASKED for each in corrections):
-        raise refusal
-    return join_stored(text, corrections)
+
+
+def check_models(value: Any, what: str) -> None:
+    """Raise NotStorable unless each model in a value comes back from plain JSON, if its own class reads it.
+
+    This is for a reader whose annotation is unknown, so that no correction can be made for it.
+    """
+    if not is_model(value):
+        for part in (parts_of(value) or {}).values():
+            check_models(part, what)
+    elif split_stored(to_stored(value, what, type(value), is_input=True))[1]:
+        name = type(value).__name__
+        raise NotStorable(
+            f"{what} cannot be stored: JSON would change a field of its {name}. Give the function"
+        )
 
 
 def from_stored(text: str, annotation: Any) -> Any:
@@ -83,32 +104,35 @@ def from_stored(text: str, annotation: Any) -> Any:
     return value
 
 
-def _encode(value: Any, annotation: Any) -> tuple[str, list[_Correction]]:
+def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_Correction]]:
     """Return the JSON of a value, with each model in its own form, and the corrections for it."""
-    plain = _without_lost(value)
+    plain = without_placeholders(value)
     if any(isinstance(part, float) and not math.isfinite(part) for _, part in walk(plain)):
         raise NotStorable  # a model may write it as null
     text, corrections = to_text(json.loads(json.dumps(plain, default=_own_form))), []
+    _check_secrets(value, text)
     try:
         received = from_json(text, annotation)
     except Exception:  # a validator may raise anything
+        if is_input or any(is_model(part) for _, part in walk(plain)):  # a model would become a dict
+            raise
         received, annotation = json.loads(text), Any
         corrections.append(_Correction((), "unconverted"))
-    for difference in differences(value, received, models_as_dicts=True):
-        corrections += _corrections_for(difference, is_converted(annotation))
-    masks = masks_in(plain)
+    for difference in differences(value, received, models_as_dicts=True, by_parts=True):
+        if correction := _correction_for(difference, is_converted(annotation)):
+            corrections.append(correction)
+    masks = masks_in(plain)  # only those behind placeholders are left
     for path, part in walk(received) if masks else ():
         if isinstance(part, str) and any(mask in part for mask in masks):
-            corrections.append(_Correction(path, "lost", _MASKED))
+            corrections.append(_Correction(path, "lost", _LOST_BEFORE))
     return text, sorted(corrections, key=lambda each: len(each.path))
 
 
-def _without_lost(value: Any) -> Any:
-    """Return a value in which each `Lost` is replaced by what it hides."""
-    for path, part in walk(value):
-        if isinstance(part, Lost):
-            value = replace(value, path, lambda lost: _without_lost(lost.as_arrived()))
-    return value
+def _check_secrets(value: Any, text: str) -> None:
+    """Raise _Uncorrectable if a value's JSON has a mask in place of one of its secrets."""
+    if any(json.dumps(mask)[1:-1] in text for mask in masks_in(value)):
+        path = next(path for path, part in walk(value) if hasattr(type(part), "get_secret_value"))
+        raise _Uncorrectable(place_of(value, path), f"a secret would arrive masked. {MASKED_CURE}")
 
 
 def _with_plain_dicts(value: Any) -> Any:
@@ -123,34 +147,30 @@ def _own_form(model: Any) -> Any:
     return model.model_dump(mode="json")
 
 
-def _corrections_for(difference: Difference, is_annotated: bool) -> Iterator[_Correction]:
+def _correction_for(difference: Difference, is_annotated: bool) -> _Correction | None:
+    """Return the correction for a difference; None if it needs none. Raises _Uncorrectable."""
     sent, received, change, path, place = difference
     name = type(sent).__name__
+    if isinstance(sent, Placeholder):
+        return _Correction(path, "lost", _LOST_BEFORE)
     if isinstance(sent, Mapping) and isinstance(received, dict) and len(sent) == len(received):
         strings = [key for key in sent if isinstance(key, str)]
         with suppress(TypeError, ValueError):
             if [*_parse_keys(received, strings)] == [*sent]:
-                yield _Correction(path, "keys", strings)
-                return
+                return _Correction(path, "keys", strings)
     if is_annotated and type(sent) in JSON_TYPES and type(received) not in (*JSON_TYPES, type(MISSING)):
-        return  # it is the JSON form of the annotated type, such as a dict for a model
+        return None  # it is the JSON form of the annotated type, such as a dict for a model
     if STANDARD_TYPES.get(name) is type(sent) and type(received) in JSON_TYPES:
         with suppress(InvalidValue):
             if find_difference(sent, _correct("type", name, received)) is None:
-                yield _Correction(path, "type", name)
-                return
-    if isinstance(sent, Lost):
-        yield _Correction(path, "lost", "it was lost before")
-    elif masks_in(sent) and not is_model(sent) and type(received) is type(sent):
-        yield _Correction(path, "lost", _MASKED)
-    else:
-        yield _Correction(path, "lost", f"at {place}, {change}" if place else change)
+                return _Correction(path, "type", name)
+    raise _Uncorrectable(place, f"{change}. {difference.cure}")
 
 
 def _correct(kind: str, detail: Any, part: Any) -> Any:
     """Apply a correction. A reader with another annotation than the writer's may have converted the part."""
     if kind == "lost":
-        return part if isinstance(part, Lost) else Lost(detail, part)
+        return part if isinstance(part, Placeholder) else Placeholder(detail, part)
     if kind == "keys" and isinstance(part, dict):
         return RestoredKeys(_parse_keys(part, detail))
     if kind == "type" and part is not None and type(part) in JSON_TYPES:

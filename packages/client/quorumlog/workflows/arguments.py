@@ -13,6 +13,8 @@ from .._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
 from .._protocol.payload_digests import is_left_out, payload_digest
 from .._protocol.starts import CANONICAL_DIGEST, CANONICAL_HASH, hash_arguments
 from ..values import (
+    NotStorable,
+    check_models,
     from_stored,
     has_model,
     join_stored,
@@ -101,7 +103,8 @@ def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return the arguments of a workflow, those after `run`, as JSON: `[[positional...], {named...}]`.
 
-    If `to_stored` has corrections for any, a third item has those of each, by position or name.
+    Every way to start a workflow calls this. If `to_stored` has corrections for any, a third item has those
+    of each, by position or name.
 
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
@@ -114,13 +117,24 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
 
     def encode(value: Any, key: str, name: str, annotation: Any) -> Any:
         if function is untyped:
-            return json.loads(to_json(value, "an argument of a workflow"))
+            return _encode_untyped(value)
         stored = to_stored(value, f"the argument {name} of a workflow", annotation, is_input=True)
         text, corrections[key] = split_stored(stored)
         return json.loads(text)
 
     encoded = _map_arguments(function, args, kwargs, encode)
     return json.dumps([*encoded, corrections] if any(corrections.values()) else encoded)
+
+
+def _encode_untyped(value: Any) -> Any:
+    """Return an argument as parsed JSON, for a worker whose annotations the caller cannot see."""
+    what = "an argument of a workflow that is given by its name"
+    text = to_json(value, what)
+    try:
+        check_models(value, what)
+    except NotStorable as error:
+        raise NotStorable(f'{error}. Or pass `model.model_dump(mode="json")`') from None
+    return json.loads(text)
 
 
 def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any], dict[str, Any]]:

@@ -9,8 +9,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Mapping
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, overload
 
+from .._protocol.commands import read_call
+from .._protocol.errors import BadRequest
+from .._protocol.fields import Fields
+from .._protocol.limits import NAME_CHARACTERS_MAX
 from ..databases import AsyncSource
 from ..outbox.brokers.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL
 from ..outbox.table import store
@@ -22,9 +26,6 @@ if TYPE_CHECKING:
     from .client import Typed
 
 Parameters = ParamSpec("Parameters")
-
-SHORT_NAME_CHARACTERS_MAX: Final = 64
-"""The coordinator's limit for the names of services and functions."""
 
 
 class Transactional:
@@ -100,14 +101,19 @@ class Transactional:
         Raises:
             Rejected: The id is invalid.
             TypeError: The function does not accept the arguments.
-            ValueError: A name is invalid, the arguments are too large or not JSON, or `connection` is in
-                autocommit mode.
+            ValueError: A name is invalid, the arguments are too large or cannot be stored, or `connection`
+                is in autocommit mode.
         """
         call = Call.of(function_of(workflow), gid, args, kwargs)
-        check_name(call.name, "the name of a workflow", SHORT_NAME_CHARACTERS_MAX)
+        check_name(call.name, "the name of a workflow", NAME_CHARACTERS_MAX)
         _check_size(call.arguments, "the arguments of a workflow")
+        fields = call.fields()
+        try:
+            read_call(Fields(fields, ""))
+        except BadRequest as error:
+            raise ValueError(f"the coordinator would reject this start: {error}") from None
         url = START_WITH_FINGERPRINT_URL if call.fingerprint_hash else START_URL
-        return self._store(connection, url, gid, call.fields())
+        return self._store(connection, url, gid, fields)
 
     @overload
     def send_message_in_transaction(
@@ -146,7 +152,7 @@ class Transactional:
         return self._store(connection, MESSAGE_URL, gid, fields)
 
     def _store(self, connection: Any, url: str, gid: str, fields: Mapping[str, str]) -> str | Awaitable[str]:
-        check_name(self.name, "the name of a service", SHORT_NAME_CHARACTERS_MAX)
+        check_name(self.name, "the name of a service", NAME_CHARACTERS_MAX)
         request = {"service": self.name, "gid": str(gid), **fields}
         return store(connection, url, json.dumps(request), key=str(gid))
 
