@@ -10,6 +10,7 @@ import pytest
 from quorumlog import (
     NeedsAttention,
     Refused,
+    Retry,
     Run,
 )
 from tests.library.workflows.diary import Diary, refuse
@@ -193,16 +194,33 @@ async def test_as_completed_gives_each_task_its_own_result(
     assert await outcome(world, order) == ["aa!aa!", "bb!bb!", "cc!cc!"]
 
 
+@pytest.mark.parametrize("continues", [False, True])
 @virtually
-async def test_a_step_that_the_function_leaves_behind_is_logged(world: World, diary: Diary, caplog) -> None:
+async def test_a_step_that_the_function_leaves_behind_runs(world: World, diary: Diary, continues) -> None:
     tasks = []
 
-    async def order(run: Run) -> None:
-        tasks.append(asyncio.create_task(run.step(diary.write, "a", undo=diary.strike)))
+    async def order(run: Run, is_first: bool = True) -> None:
+        if is_first:
+            tasks.append(asyncio.create_task(run.step(diary.write, "a", undo=diary.strike)))
+            if continues:
+                await run.continue_as_new(False)
 
     await outcome(world, order)
-    assert not diary.lines
-    assert "workflow 1 has succeeded without its step write, which never ran" in caplog.text
+    assert diary.lines == ["a"]
+
+
+@virtually
+async def test_the_loser_of_a_race_does_not_delay_the_end(world: World) -> None:
+    tasks, hanging = [], asyncio.Event()
+
+    async def hang() -> None:
+        await hanging.wait()
+
+    async def order(run: Run) -> str:
+        tasks.append(asyncio.create_task(run.step(hang, retry=Retry(attempts=2))))
+        return "won"
+
+    assert await outcome(world, order) == "won"
 
 
 @virtually

@@ -331,7 +331,7 @@ async def test_a_late_child_keeps_neither_its_parent_nor_its_lock(world: World, 
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("verb", ["run", "start"])
 @virtually
-async def test_a_later_round_may_reuse_an_id(world: World, caplog, how: str, verb: str) -> None:
+async def test_a_later_round_that_reuses_an_id_halts(world: World, how: str, verb: str) -> None:
     async def pack(run: Run) -> None: ...
 
     async with running(world, pack, service="warehouse") as child:
@@ -342,8 +342,8 @@ async def test_a_later_round_may_reuse_an_id(world: World, caplog, how: str, ver
             if number < 2:
                 await run.continue_as_new(number + 1)
 
-        await outcome(world, order)
-    assert caplog.text.count("has used the id a before it continued as new") == 1
+        with pytest.raises(NeedsAttention, match="an earlier round has already used the id a"):
+            await outcome(world, order)
 
 
 @virtually

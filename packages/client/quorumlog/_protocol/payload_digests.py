@@ -106,7 +106,7 @@ def _comparable(payload: Payload) -> str:
     if isinstance(payload, bytes):
         return sha256(payload).hexdigest()
     try:
-        text = _without_timestamps(_from_json(payload))
+        text = _without_timestamps(parse_without_credentials(payload))
     except (ValueError, RecursionError):  # not JSON, so nothing says where a credential ends
         return "" if is_secret_name(payload) else payload
     return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
@@ -126,4 +126,4 @@ def _without_timestamps(value: Any) -> str:
     return _TIMESTAMP.sub(lambda found: f"{found[1]}time", _to_json([value]))
 
 
-_from_json: Final = json.JSONDecoder(object_hook=_without_credentials).decode
+parse_without_credentials: Final = json.JSONDecoder(object_hook=_without_credentials).decode
