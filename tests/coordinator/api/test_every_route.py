@@ -165,7 +165,7 @@ async def shop() -> AsyncIterator[tuple[World, Api]]:
         )
         await start_workflows(world, api, token)
         await api.work(
-            token, "schedule", "shop", schedule="saga", function=SECRET, arguments="[]", **CRON
+            token, "schedule", "shop", schedule="saga", function=SECRET, arguments="[[], {}]", **CRON
         )
         await api.ok("unbound operate", f"GET {DTM}/subscribe?topic=saga&url={URL}&remark={SECRET}")
         await asyncio.sleep(2)
