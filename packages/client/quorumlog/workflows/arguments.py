@@ -160,17 +160,26 @@ def hashes_of_start(gid: str, name: str, function: Callable[..., Any], text: str
     """Return the fields of a start that identify its encoded arguments (`_protocol/starts.py`)."""
 
     def digest(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        names = chain(parameters_of(function).positional[1:], repeat(""))  # the coordinator lacks these
-        args = [None if is_left_out(each) else value for value, each in zip(args, names, strict=False)]
-        return payload_digest(gid, [(name, json.dumps([args, kwargs]))])
+        return payload_digest(gid, [(name, json.dumps([blank_credentials(function, args), kwargs]))])
 
-    written = canonical = _normalized(function, text)
-    with suppress(Exception):  # a validator or a comparison may raise anything
-        canonical = canonical_call(function, *_read_arguments(function, text, Argument.of))
+    written, canonical = _normalized(function, text), canonical_arguments(function, text)
     fields = {"fingerprint": hash_arguments(*written), "payload_digest": digest(*written)}
     if (canonical_hash := hash_arguments(*canonical)) != fields["fingerprint"]:
         fields |= {CANONICAL_HASH: canonical_hash, CANONICAL_DIGEST: digest(*canonical)}
     return fields
+
+
+def canonical_arguments(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return encoded arguments in their canonical form, or as they were written if they have none."""
+    with suppress(Exception):  # a validator or a comparison may raise anything
+        return canonical_call(function, *_read_arguments(function, text, Argument.of))
+    return _normalized(function, text)
+
+
+def blank_credentials(function: Callable[..., Any], args: Sequence[Any]) -> list[Any]:
+    """Replace the positional arguments that are named like credentials. Their JSON lacks the names."""
+    names = chain(parameters_of(function).positional[1:], repeat(""))
+    return [None if is_left_out(name) else value for value, name in zip(args, names, strict=False)]
 
 
 def _normalized(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
