@@ -44,6 +44,8 @@ ESTIMATE_INTERVAL_S: Final = 3600.0
 """An estimate reads the whole state, so it is reused for this long."""
 SHRUNK_SHARE: Final = 0.9
 """A state that did not fit is estimated sooner once it has shrunk to this fraction of its size."""
+GROWN_SHARE: Final = RECOVERED_SHARE / 2
+"""So is one that did fit, once this fraction of its estimate has been written. That is within the margin."""
 
 
 class Features:
@@ -55,7 +57,7 @@ class Features:
         self._replica = context.replica
         self._timeout_s = context.settings.request_timeout_s
         self._estimate: Estimate | None = None
-        self._estimated_s = 0.0
+        self._estimated_s, self._written_bytes = 0.0, 0
         self._has_warned = False
 
     async def run(self) -> None:
@@ -105,21 +107,31 @@ class Features:
             logger.info("the cluster has switched to storage format %d", FORMAT_WITH_VALUE_FILES)
 
     async def _current_estimate(self) -> Estimate:
-        store, last, now_s = self._store, self._estimate, asyncio.get_running_loop().time
+        store, now_s = self._store, asyncio.get_running_loop().time
         if (
-            last is not None
-            and now_s() - self._estimated_s < ESTIMATE_INTERVAL_S
-            and not (store.format_obstacle and store.usage().in_use_bytes < SHRUNK_SHARE * last.size_bytes)
+            self._estimate is None
+            or now_s() - self._estimated_s >= ESTIMATE_INTERVAL_S
+            or self._has_changed()
         ):
-            return last
-        self._estimate = estimate = await store.estimate_newest_format()
-        self._estimated_s = now_s()
-        return estimate
+            self._written_bytes = store.written_bytes
+            self._estimate = await store.estimate_newest_format()
+            self._estimated_s = now_s()
+        return self._estimate
+
+    def _has_changed(self) -> bool:
+        """Return whether the state has changed enough since the estimate to alter the verdict."""
+        store, last = self._store, self._estimate
+        assert last is not None
+        if last.file_bytes and self._obstacle(last):
+            return store.usage().in_use_bytes < SHRUNK_SHARE * last.size_bytes
+        return store.written_bytes - self._written_bytes > GROWN_SHARE * last.upgraded_bytes
+
+    def _obstacle(self, estimate: Estimate) -> str:
+        return obstacle(estimate, self._context.settings.quota_backend_bytes, self._context.room.own_bytes)
 
     def _fits_here(self, estimate: Estimate) -> bool:
         """Judge by this member's limits, and record the verdict for its status and for the other members."""
-        context = self._context
-        found = obstacle(estimate, context.settings.quota_backend_bytes, context.room.own_bytes)
+        found = self._obstacle(estimate)
         self._store.format_obstacle = found
         if found and not self._has_warned:
             self._has_warned = True

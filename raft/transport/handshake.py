@@ -78,7 +78,7 @@ OTHER_FOUNDING: Final = (
 )
 
 UPGRADE_TOGETHER: Final = (
-    "What to do: stop all members of the older release, and start them with the newer one"
+    "What to do: stop all members of the older release, and start them with the newest one"
 )
 
 CheckPeer = Callable[[NodeId, int], bool]

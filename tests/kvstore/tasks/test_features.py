@@ -137,6 +137,15 @@ async def test_the_format_waits_until_it_fits_elsewhere(context: ApiContext, pee
     assert await task.advance()
 
 
+async def test_a_state_that_has_grown_since_it_fitted_is_estimated_again(context: ApiContext, peer) -> None:
+    set_quota(context, 2_000_000)
+    task, peer.format_obstacle = Features(context), "no space"
+    assert not await task.advance() and not context.store.format_obstacle
+    fill(context.store, *(PutRequest(key=b"more %d" % i, value=b"x" * 100_000) for i in range(20)))
+    peer.format_obstacle = ""
+    assert not await task.advance() and "quota" in context.store.format_obstacle
+
+
 @pytest.mark.parametrize("cause", ["shrunk", "interval"])
 async def test_the_estimate_is_repeated(context: ApiContext, peer, cause, monkeypatch) -> None:
     size_bytes = context.store.usage().in_use_bytes * (2 if cause == "shrunk" else 1)
