@@ -224,7 +224,7 @@ HIDDEN = '{}\n[[["cost"], "lost", "at .cost, its int would arrive with another v
         (LONG_LINE, Line, lambda got: got.metres),
     ],
 )
-def test_a_placeholder_of_an_earlier_release_can_be_passed_on_but_not_used(text, annotation, use):
+def test_a_lost_part_of_an_earlier_release_can_be_passed_on_but_not_used(text, annotation, use):
     got = deepcopy(from_stored(text, annotation))
     as_argument = from_stored(to_stored(got, "it", annotation, is_input=True), annotation)
     for each in (got, restored(got, annotation), as_argument):
@@ -232,7 +232,7 @@ def test_a_placeholder_of_an_earlier_release_can_be_passed_on_but_not_used(text,
             use(each)
 
 
-def test_the_parts_beside_such_a_placeholder_can_be_used():
+def test_the_parts_beside_such_a_lost_part_can_be_used():
     account = from_stored(ACCOUNT, Account)
     assert account.name == restored(account)["name"] == "ada"
     assert isinstance(restored(account)["token"], Lost)
@@ -240,7 +240,7 @@ def test_the_parts_beside_such_a_placeholder_can_be_used():
     assert payload(from_stored(HIDDEN, Hidden)) == "{}"
 
 
-def test_a_start_with_a_placeholder_is_retried_with_the_json_of_its_model():
+def test_a_start_with_a_lost_part_is_retried_with_the_json_of_its_model():
     def order(run, line: Line): ...
 
     old = json.dumps([[{"piece_count": 3, "metres": 2}], {}, {"0": [[[], "lost", "a subclass"]]}])

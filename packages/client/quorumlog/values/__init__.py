@@ -9,7 +9,7 @@ The sender enforces the rule by decoding what it has encoded, and comparing.
     codec.py       `to_json` and `from_json`
     stored.py      `to_stored` and `from_stored`, which correct what JSON would change, or refuse it
     stand_ins.py   what a workflow gets in place of a part that JSON has changed
-    migrations.py  reads the placeholders that earlier releases stored
+    migrations.py  reads the parts that earlier releases marked as lost
     adapters.py    decides which annotations need a conversion, and has pydantic build it
     equality.py    finds where a decoded value differs from the original
     parts.py       walks through the items and fields of a value

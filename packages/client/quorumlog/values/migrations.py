@@ -1,7 +1,7 @@
-"""Reads the placeholders that releases up to 0.12.0 stored for the parts of a value that JSON would change.
+"""Reads the values in which releases up to 0.12.0 marked a part as lost, because JSON would change it.
 
-No value gets a new one. An open workflow may pass on one that it has read, and must still end, so that one
-stays a placeholder wherever it goes.
+No new value gets such a mark. An open workflow may pass on a lost part, and must still end, so that part
+keeps its mark wherever it goes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from .parts import is_model, replace, walk
 from .stand_ins import Lost
 
 
-class Placeholder(Lost):
+class LostPart(Lost):
     """A lost part of a stored value. For a subclass of a model, the model's own fields can be read."""
 
     def __init__(self, reason: str, arrived: Any) -> None:
@@ -25,9 +25,9 @@ class Placeholder(Lost):
         return super().__getattr__(name)
 
 
-def without_placeholders(value: Any) -> Any:
-    """Return a value in which each placeholder is replaced by the stored data that it hides."""
+def without_lost_parts(value: Any) -> Any:
+    """Return a value in which each lost part is replaced by the stored data that it hides."""
     for path, part in walk(value):
-        if isinstance(part, Placeholder):
-            value = replace(value, path, lambda placeholder: without_placeholders(placeholder._arrived))
+        if isinstance(part, LostPart):
+            value = replace(value, path, lambda lost: without_lost_parts(lost._arrived))
     return value

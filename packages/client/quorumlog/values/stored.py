@@ -26,7 +26,7 @@ from .adapters import is_converted
 from .codec import from_json, masks_in, to_json, to_text
 from .equality import JSON_TYPES, MASKED_CURE, MISSING, Difference, differences, find_difference
 from .errors import InvalidValue, NotStorable
-from .migrations import Placeholder, without_placeholders
+from .migrations import LostPart, without_lost_parts
 from .parts import Path, is_model, parts_of, place_of, replace, walk
 from .stand_ins import RestoredKeys
 
@@ -45,7 +45,7 @@ class _Correction(NamedTuple):
 
     path: Path
     kind: Literal["unconverted", "keys", "type", "lost"]
-    """Ignore the annotation, parse the keys of a dict, convert to a standard type, or keep a placeholder."""
+    """Ignore the annotation, parse the keys of a dict, convert to a standard type, or mark it as lost."""
     detail: Any = None
     """The keys that remain strings, the name of the type, or the reason for the loss."""
 
@@ -106,7 +106,7 @@ def from_stored(text: str, annotation: Any) -> Any:
 
 def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_Correction]]:
     """Return the JSON of a value, with each model in its own form, and the corrections for it."""
-    plain = without_placeholders(value)
+    plain = without_lost_parts(value)
     if any(isinstance(part, float) and not math.isfinite(part) for _, part in walk(plain)):
         raise NotStorable  # a model may write it as null
     text, corrections = to_text(json.loads(json.dumps(plain, default=_own_form))), []
@@ -121,7 +121,7 @@ def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_
     for difference in differences(value, received, models_as_dicts=True, by_parts=True):
         if correction := _correction_for(difference, is_converted(annotation)):
             corrections.append(correction)
-    masks = masks_in(plain)  # only those behind placeholders are left
+    masks = masks_in(plain)  # only those of lost parts are left
     for path, part in walk(received) if masks else ():
         if isinstance(part, str) and any(mask in part for mask in masks):
             corrections.append(_Correction(path, "lost", _LOST_BEFORE))
@@ -151,7 +151,7 @@ def _correction_for(difference: Difference, is_annotated: bool) -> _Correction |
     """Return the correction for a difference; None if it needs none. Raises _Uncorrectable."""
     sent, received, change, path, place = difference
     name = type(sent).__name__
-    if isinstance(sent, Placeholder):
+    if isinstance(sent, LostPart):
         return _Correction(path, "lost", _LOST_BEFORE)
     if isinstance(sent, Mapping) and isinstance(received, dict) and len(sent) == len(received):
         strings = [key for key in sent if isinstance(key, str)]
@@ -170,7 +170,7 @@ def _correction_for(difference: Difference, is_annotated: bool) -> _Correction |
 def _correct(kind: str, detail: Any, part: Any) -> Any:
     """Apply a correction. A reader with another annotation than the writer's may have converted the part."""
     if kind == "lost":
-        return part if isinstance(part, Placeholder) else Placeholder(detail, part)
+        return part if isinstance(part, LostPart) else LostPart(detail, part)
     if kind == "keys" and isinstance(part, dict):
         return RestoredKeys(_parse_keys(part, detail))
     if kind == "type" and part is not None and type(part) in JSON_TYPES:
