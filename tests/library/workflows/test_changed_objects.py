@@ -193,7 +193,7 @@ async def test_a_step_is_blamed_only_for_its_own_changes(world, is_changed, uses
 def travel_with(diary, undo=None):
     async def travel(run: Run) -> dict:
         trip = {}
-        await run.step(lambda trip: diary.write("book") and 0 or book(trip), trip, undo=undo, name="book")
+        await run.step(lambda trip: [diary.write("book"), book(trip)][1], trip, undo=undo, name="book")
         return trip
 
     return travel

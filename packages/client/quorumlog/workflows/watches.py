@@ -35,6 +35,12 @@ class Activity:
         self._waits: list[Waits | None] = []
         """The answer of `waits` in this iteration of the event loop, in which many steps may begin."""
 
+    @property
+    def has_one_task(self) -> bool:
+        """Whether the calling task is the function's only one, so that nothing runs while it waits."""
+        is_own = len(self._tasks) == 1 and asyncio.current_task() in self._tasks
+        return is_own and all(task.done() for task in self._user_tasks or ())
+
     def note_task(self) -> None:
         if (task := asyncio.current_task()) and task not in self._tasks:
             self._user_tasks = self._user_tasks or WeakSet()

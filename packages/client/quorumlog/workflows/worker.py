@@ -59,9 +59,9 @@ FULL_S: Final = 10.0
 """A workflow needs attention once it has been first in line for this long, while all threads only wait."""
 
 _FULL: Final = (
-    "it cannot begin: all threads of its worker are taken by waiting workflows that stay in memory, {number} of"
-    " them of the function {function}. Declare that with suspend=True if a restart does it no harm, or move the"
-    " wait out of its `try` or `with`. The worker logs the reasons at the level DEBUG"
+    "it cannot begin: all threads of its worker are taken by waiting workflows that stay in memory, {number}"
+    " of them of the function {function}. Declare that with suspend=True if a restart does it no harm, or"
+    " move the wait out of its `try` or `with`. The worker logs the reasons at the level DEBUG"
 )
 
 logger = logging.getLogger("quorumlog.workflows")
