@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from coordinator.releases import UNNUMBERED_FORMAT
 from quorumlog._protocol.machine import Functions, Lease
 
 OUTAGE_S: Final = 1.25
@@ -22,8 +23,13 @@ class Heartbeat(NamedTuple):
     functions: Functions | None = None
     """None if it announces none. Then it may get any workflow."""
     host: str = ""
-    is_outdated: bool = False
-    """Whether this node would have refused it. A node of the previous release has given it the lease."""
+    format: int = 0
+    """The newest format of journals that it reads; 0 if it has announced none."""
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this node would have refused it. A node of the previous release has given it the lease."""
+        return 0 < self.format < UNNUMBERED_FORMAT
 
     def is_overdue(self, now_s: float) -> bool:
         """Return whether the lease has expired in real time. The clock of leases stops in an idle cluster."""

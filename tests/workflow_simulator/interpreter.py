@@ -107,7 +107,10 @@ class Interpreter:
         elif step.how == "post":
             undo = "http://shop/undo" * step.has_undo
             result = await run.post(
-                "http://shop/do", {"session": self._shop.register(call)}, undo=undo, **options
+                "http://shop/do",
+                {"step": call.label, "session": self._shop.register(call)},
+                undo=undo,
+                **options,
             )
         elif step.how == "transaction":
             undo = services.undo_in_database if step.has_undo else None

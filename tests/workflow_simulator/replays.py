@@ -46,12 +46,12 @@ class _Replay(Execution):
     def append(self, entry):
         pass
 
-    def perform(self, operation):
+    def perform(self, operation, inputs=None):
         timeouts = (each for each in self.replay._closing if not each.endswith("."))
         has_expired = any(each not in self.replay._closures for each in timeouts)  # since no step ends here
         if not (has_expired or operation.scope.is_closed):
             self.labels[operation.id] = LABEL.get()
-        return super().perform(operation)
+        return super().perform(operation, inputs)
 
     async def _halt(self, error):
         self.problem = f"halts: {error!r}"

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import uuid
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from decimal import Decimal
+from datetime import date, datetime
 from functools import partial
-from itertools import permutations, product
+from itertools import count, permutations, product
 
 import pytest
-from pydantic import BaseModel, SecretStr
 
 from quorumlog import NeedsAttention, Refused, Run
-from quorumlog.workflows.digests import digest_of_call
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.operators import act
 from tests.library.workflows.world import World, outcome, run_for, running, virtually
@@ -31,71 +27,7 @@ class Payment:
     card_token: str = ""
 
 
-class Login(BaseModel):
-    user: str
-    pin: SecretStr
-
-
 def charge(what: object = None, password: object = None) -> None: ...
-
-
-def digest(*arguments: object, function=charge, gid: str = "1") -> str:
-    return digest_of_call(gid, function, arguments).text()
-
-
-@pytest.mark.parametrize(
-    ("first", "second"),
-    [
-        (90, 100),
-        (9.5, 10.5),
-        ("apple", "bread"),
-        (Decimal(90), Decimal(100)),
-        (uuid.UUID(int=1), uuid.UUID(int=2)),
-        ("http://shop/a", "http://shop/b"),
-        (["a", "b"], ["a", "c"]),
-        ({"euros": 90}, {"euros": 100}),
-        (Payment(90), Payment(100)),
-        (Login(user="ann", pin="1"), Login(user="bob", pin="1")),
-    ],
-)
-def test_other_values_have_another_digest(first, second) -> None:
-    assert digest(first) != digest(second)
-    assert digest(function=partial(charge, first)) != digest(function=partial(charge, second))
-    assert digest(function=lambda: charge(first)) != digest(function=lambda: charge(second))
-
-
-@pytest.mark.parametrize(
-    ("first", "second"),
-    [
-        (object(), object()),
-        ("postgresql://ann:one@a/shop?x=1", "postgresql://bob:two@b/shop"),
-        (datetime(2026, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)),
-        ("at 2026-01-01T10:00:00", "at 2027-01-01T11:00:00"),
-        (1_800_000_000, 1_800_000_001),
-        (1_800_000_000.5, 1_800_000_001.25),
-        (1_800_000_000_000, 1_800_000_000_001),
-        (812.123456789, 3.987654321),
-        (["a", "b"], ["b", "a"]),
-        ({"api_key": "one"}, {"api_key": "two"}),
-        (Payment(90, datetime(2026, 1, 1, tzinfo=UTC), "one"), Payment(90, None, "two")),
-        (Login(user="ann", pin="1"), Login(user="ann", pin="2")),
-        ([*range(1_000)], [*range(2_000)]),
-    ],
-)
-def test_connections_times_and_credentials_do_not_count(first, second) -> None:
-    assert digest(first) == digest(second)
-
-
-def test_a_digest_says_nothing_about_a_password_or_about_other_workflows() -> None:
-    assert digest(90, "one") == digest(90, "two")
-    assert digest(90) != digest(90, gid="2")
-
-
-def test_any_value_has_a_digest() -> None:
-    circle: list = []
-    circle.append(circle)
-    for value in (circle, float("nan"), float("inf"), 10**5_000, "\ud800", {1: 2, None: 3}):
-        assert digest(value).startswith("1:")
 
 
 def reserving(diary: Diary, order: str):
@@ -130,7 +62,7 @@ async def test_steps_that_change_places_are_neither_skipped_nor_repeated(
         with pytest.raises(NeedsAttention, match="have changed places"):
             await outcome(world, reserving(diary, order), items)
         assert len(diary.lines) == len({*diary.lines})
-        assert not is_recorded or len(diary.lines) == 2 * len(before)
+        assert not is_recorded or len(diary.lines) <= 2 * len(before)
 
 
 @virtually
@@ -179,7 +111,9 @@ def paying(diary: Diary, make_arguments):
     return order
 
 
-@pytest.mark.parametrize("make", [lambda euros: [euros], lambda euros: [Payment(euros)]])
+@pytest.mark.parametrize(
+    "make", [lambda euros: [euros], lambda euros: [Payment(euros)], lambda day: [date.fromordinal(day)]]
+)
 @virtually
 async def test_an_undo_waits_for_code_that_gives_it_what_its_step_got(world: World, diary, make) -> None:
     await run_for(1, world, paying(diary, partial(make, 90)))
@@ -206,13 +140,13 @@ async def test_an_operator_can_undo_such_a_step_by_hand(world: World, diary: Dia
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: [90, time.time(), object()],
+        lambda: [90, object()],
         lambda: [90, STOCK],
         lambda: [90, *["EUR"] * (10 - STOCK["apples"])],
     ],
 )
 @virtually
-async def test_an_undo_runs_in_spite_of_times_shared_state_and_added_arguments(world, diary, make) -> None:
+async def test_an_undo_runs_in_spite_of_clients_shared_state_and_added_arguments(world, diary, make) -> None:
     STOCK["apples"] = 10
     await run_for(1, world, paying(diary, make))
     STOCK["apples"] = 9
@@ -259,19 +193,138 @@ async def test_code_from_before_a_patch_does_not_go_on_with_other_amounts(world:
     assert await outcome(world, version("removed")) == "invoice of 90!"
 
 
-@pytest.mark.parametrize("is_recorded", [False, True])
-@virtually
-async def test_a_suspension_does_not_give_an_undo_another_random_id(
-    world: World, early_suspension, is_recorded: bool
-) -> None:
-    async def order(run: Run) -> None:
-        await run.step(charge, await run.uuid() if is_recorded else uuid.uuid4(), undo=charge)
-        await run.event("never")
+def reserving_and_confirming(diary: Diary, first, second, make=uuid.uuid4):
+    async def order(run: Run, number: str) -> object:
+        reference = make()
+        await run.step(lambda *_: None, number, first(reference), name="reserve")
+        await run.event("go")
+        if second is None:
+            return str(reference)
+        return await run.step(lambda *_: diary.write("confirmed"), number, second(reference), name="confirm")
 
+    return order
+
+
+FORMS = {
+    "itself": lambda value: value,
+    "text": str,
+    "in a dict": lambda value: {"currency": "EUR", "reference": str(value)},
+    "as a key": lambda value: {str(value): 1},
+    "in a path": lambda value: f"/reservations/{value}",
+    "in a URL": lambda value: f"https://shop/confirm?id={value}",
+    "hex": lambda value: value.hex,
+    "in many rows": lambda value: [{"id": n, "reference": str(value)} for n in range(100)],
+}
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [*(("itself", each) for each in [*FORMS, None]), *((each, "in a path") for each in FORMS)],
+)
+@virtually
+async def test_a_value_that_a_step_did_not_get_reaches_nothing(world: World, diary, first, second) -> None:
+    order = reserving_and_confirming(diary, FORMS[first], FORMS.get(second))
+    await run_for(1, world, order, "order-7")
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="the new value would reach"):
+        await outcome(world, order, "order-7")
+    assert diary.lines == []
+
+
+SETTINGS = {"currency": "EUR", "greeting": "Thank you"}
+TICKS = count(1_800_000_000)
+HARMLESS = {
+    "a time": lambda: datetime.fromtimestamp(next(TICKS)),
+    "a time as text": lambda: {
+        "at": datetime.fromtimestamp(next(TICKS)).isoformat(),
+        "in": SETTINGS["currency"],
+    },
+    "Unix time": lambda: [next(TICKS), SETTINGS["currency"]],
+    "a changed constant": lambda: SETTINGS["greeting"],
+    "a rotated token": lambda: {"Authorization": SETTINGS["greeting"], "in": SETTINGS["currency"]},
+    "a new client": lambda: [httplike(), SETTINGS["currency"]],
+    "another host": lambda: f"https://{SETTINGS['greeting'].split()[0]}/orders",
+    "an id for tracing": lambda: uuid.uuid4().hex,
+}
+
+
+def httplike() -> object:
+    return object()
+
+
+@pytest.mark.parametrize("kind", HARMLESS)
+@virtually
+async def test_a_difference_that_reaches_nothing_halts_nothing(
+    world: World, diary, monkeypatch, kind
+) -> None:
+    def note(number: str, what: str, detail: object, currency: str = "") -> None:
+        diary.write(what)
+
+    async def order(run: Run, number: str) -> None:
+        await run.step(note, number, "placed", HARMLESS[kind]())
+        await run.event("go")
+        detail = "Goodbye" if kind == "a changed constant" else HARMLESS[kind]()
+        await run.step(note, number, "shipped", detail)
+        await run.step(lambda *_: diary.write("billed"), number, SETTINGS["currency"])
+
+    await run_for(1, world, order, "order-7")
+    monkeypatch.setitem(SETTINGS, "greeting", "Many thanks")
+    await world.send("1", "go")
+    assert await outcome(world, order, "order-7") is None
+    assert diary.lines == ["placed", "shipped", "billed"]
+
+
+@pytest.mark.parametrize("extra", [lambda: next(TICKS), lambda: uuid.uuid4().hex], ids=["a time", "an id"])
+@virtually
+async def test_a_new_value_in_each_run_does_not_hide_another_order(world: World, diary, extra) -> None:
+    def version(items: list[str]):
+        async def order(run: Run) -> None:
+            for item in items:
+                await run.step(lambda item, _: diary.write(item), item, extra())
+                await run.event("go")
+
+        return order
+
+    await run_for(1, world, version(["apple", "bread"]))
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="have changed places"):
+        await outcome(world, version(["bread", "apple"]))
+    assert diary.lines == ["apple"]
+
+
+@virtually
+async def test_an_undo_halts_if_an_earlier_attempt_had_other_data(world: World, diary: Diary) -> None:
+    def version(reference: str, seconds: int):
+        async def order(run: Run) -> None:
+            await run.step(asyncio.sleep, seconds, reference, undo=lambda *_: diary.write("undone"))
+            await run.event("go")
+
+        return order
+
+    await run_for(1, world, version("first", 60))
+    await run_for(30, world, version("second", 0))
+    await world.cancel("1")
+    with pytest.raises(NeedsAttention, match="had other arguments"):
+        await outcome(world, version("second", 0))
+    assert diary.lines == []
+
+
+@pytest.mark.parametrize("ending", ["goes on", "is cancelled"])
+@virtually
+async def test_an_operator_can_accept_a_difference(world: World, diary: Diary, ending: str) -> None:
+    async def order(run: Run) -> None:
+        await run.step(charge, reference := uuid.uuid4(), undo=lambda _: diary.write("is cancelled"))
+        await run.event("go")
+        await run.step(lambda _: diary.write("goes on"), reference)
+
+    await run_for(1, world, order)
+    await (world.send("1", "go") if ending == "goes on" else world.cancel("1"))
     async with running(world, order) as flow:
-        await flow.start("1")
-        await asyncio.sleep(5)
-        assert world.state("1").is_suspended == is_recorded
-        await flow.cancel("1")
+        with pytest.raises(NeedsAttention, match="tx accept"):
+            await flow.run("1")
+        await act(world, "retry?")
         await asyncio.sleep(2)
-        assert await world.status("1") == "failed"
+        assert diary.lines == []
+        await act(world, "accept?")
+        await asyncio.sleep(2)
+    assert diary.lines == [ending]

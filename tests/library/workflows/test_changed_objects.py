@@ -130,7 +130,7 @@ async def test_shared_state_and_caches_may_change(world) -> None:
 
     async def bill(run: Run) -> None:
         await run.step(discount, APP.shop)
-        await run.step(discount, TENANT.get())
+        await run.step(discount, TENANT.get(), name="tenant")
         await run.step(lambda queue: discount(queue.pop()), APP.queue)
         await run.step(lambda order: order.cents, Plain())
 

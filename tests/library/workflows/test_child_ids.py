@@ -43,7 +43,7 @@ def ordering(child, how: str, lines: dict[str, str]):
 
 
 async def halts(world: World, function, reason: str) -> None:
-    with pytest.raises(NeedsAttention, match=f"{DIFFERS}: .*{reason}.*quorumlog tx accept 1"):
+    with pytest.raises(NeedsAttention, match=f"{DIFFERS}: .*{reason}.*quorumlog tx accept"):
         await outcome(world, function)
 
 
@@ -86,17 +86,36 @@ async def test_what_is_recorded_after_an_accept_is_compared(world: World, diary:
             async def order(run: Run) -> None:
                 await child.start("first", first)
                 await run.event("go")
+                await run.step(diary.write, first)
                 await child.start("second", second)
                 await run.event("never")
+                await run.step(diary.write, second)
 
             return order
 
         await run_for(1, world, paying_twice("a", "b"))
-        await halts(world, paying_twice("x", "b"), "first with other data")
-        await act(world, "accept?")
         await act(world, "send?event=go")
+        await halts(world, paying_twice("x", "b"), "first, had another")
+        await act(world, "accept?")
         await run_for(10, world, paying_twice("x", "b"))
-        await halts(world, paying_twice("y", "z"), "second with other data")
+        await act(world, "send?event=never")
+        await halts(world, paying_twice("x", "z"), "second, had another")
+
+
+@virtually
+async def test_an_unfinished_call_with_other_data_halts(world: World, diary: Diary) -> None:
+    async with paying(world, diary) as child:
+        await run_for(1, world, ordering(child, "run", {"eu": "a"}))
+        with pytest.raises(NeedsAttention, match="its unfinished call of the workflow pay-eu"):
+            await outcome(world, ordering(child, "run", {"eu": "b"}))
+
+
+@virtually
+async def test_other_data_in_a_finished_call_halts_nothing_by_itself(world: World, diary: Diary) -> None:
+    async with paying(world, diary) as child:
+        await run_for(1, world, starting(child, {"p": ("Thank you",)}))
+        assert await outcome(world, starting(child, {"p": ("Many thanks",)})) == "done"
+    assert diary.lines == ["Thank you"]
 
 
 def starting(child, calls: dict[str, tuple], **options):
@@ -113,7 +132,7 @@ def starting(child, calls: dict[str, tuple], **options):
 async def test_recorded_starts_may_change_places_but_not_arguments(world: World, diary: Diary) -> None:
     async with paying(world, diary) as child:
         await run_for(1, world, starting(child, {"p": ("a",), "q": ("b",)}))
-        await halts(world, starting(child, {"p": ("b",), "q": ("a",)}), "started the workflow p with other")
+        await halts(world, starting(child, {"p": ("b",), "q": ("a",)}), "have changed places")
         assert await outcome(world, starting(child, {"q": ("b",), "p": ("a",)})) == "done"
     assert sorted(diary.lines) == ["a", "b"]
 
@@ -180,7 +199,6 @@ async def listen(run: Run) -> None:
     ("old", "new", "reason"),
     [
         (("m1", 5), ("m2", 5), "with another id or name"),
-        (("m1", 5), ("m1", 6), "with other data"),
     ],
 )
 @pytest.mark.parametrize("kind", ["message", "event"])

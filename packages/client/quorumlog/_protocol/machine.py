@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from .effects import Effects, effects_of_workflow
-from .entries import CALL_KINDS, FORMAT_CALLS, Entry, Kind
+from .entries import CALL_KINDS, FINGERPRINT_NEEDED, FORMAT_CALLS, FORMAT_FINGERPRINTS, Entry, Kind
 from .errors import Conflict, Replaced
 from .rewinds import Rewind
 from .state import BARRIERS, ROLLBACK, Run, Status
@@ -338,6 +338,8 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
             run = run._replace(locks=tuple(json.loads(entry.name)), lock_wait=entry.id)
         elif entry.kind in CALL_KINDS:
             run = _after(run, entry.kind)
+        elif entry.sibling.startswith(FINGERPRINT_NEEDED):
+            run = run._replace(format=FORMAT_FINGERPRINTS)
     if request.awaited is not None:
         run = run._replace(awaited=request.awaited)
     if request.is_checked:
@@ -366,7 +368,9 @@ def _after(run: Run, kind: Kind) -> Run:
     """Return the state after an entry of `FORMAT_CALLS`."""
     if kind == "unlock":
         run = run._replace(locks=(), lock_wait="")
-    return run._replace(format=FORMAT_CALLS, is_irreversible=run.is_irreversible or kind == "pivot")
+    return run._replace(
+        format=max(run.format, FORMAT_CALLS), is_irreversible=run.is_irreversible or kind == "pivot"
+    )
 
 
 def has_due_timer(run: Run, now: Now) -> bool:

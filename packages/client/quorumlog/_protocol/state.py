@@ -94,8 +94,7 @@ class Run(NamedTuple):
     rewinds_to: str = ""
     """The step from which an operator has asked to run it again, until the later steps are compensated."""
     format: int = 0
-    """`FORMAT_CALLS` if its journal has such entries, or else 0. It is stored since
-    the previous release reads this."""
+    """The highest format of its journal's entries, or 0. No worker that announces a lower one gets it."""
     awaited: Mapping[str, str] = MappingProxyType({})
     """The workflows that it waits for, each with the id of the step that ends with it, or with ""."""
     is_irreversible: bool = False

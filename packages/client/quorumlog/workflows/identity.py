@@ -6,15 +6,11 @@ import inspect
 import sys
 from collections.abc import Callable
 from functools import partial, reduce
-from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from .._protocol.entries import ORIGINS_OF_CALLS, Entry
-from ..transactions import to_payload
-from ..values import NotStorable, to_exact_json
 from .arguments import workflow_of
-from .digests import Digest
 
 NAMED: Final = "named"
 """The origin of a step that was given a name. Only that identifies it."""
@@ -61,14 +57,15 @@ def is_same_step(recorded: Entry, asked: Entry) -> bool:
     if recorded.type != asked.type:
         return False
     if recorded.type == "post":
-        return _name_or_path(recorded) == _name_or_path(asked)
+        return step_name(recorded) == step_name(asked)
     if asked.origin and not recorded.origin:  # a converted outcome has only the short name
         return recorded.name == asked.name.rpartition(".")[2]
     return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
 
 
-def _name_or_path(post: Entry) -> str:
-    return post.name if post.origin == NAMED else urlsplit(post.name).path
+def step_name(step: Entry) -> str:
+    """Return the name of a step, without the host if it is a URL."""
+    return urlsplit(step.name).path if step.type == "post" and step.origin != NAMED else step.name
 
 
 def _is_same_function(recorded: str, asked: str) -> bool:
@@ -86,16 +83,6 @@ def look_up(origin: str) -> object:
     """Return the function or class at an origin, if its module is loaded. This imports nothing."""
     module, _, path = origin.partition(":")
     return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
-
-
-def old_task_hash(digest: Digest) -> str:
-    """Return the hash of the arguments of a task's first step that old entries have in `Entry.data`."""
-    passed = tuple(digest.passed) if digest.function else (digest.passed[0], to_payload(digest.passed[1]))
-    try:
-        text = to_exact_json(passed, "an argument")
-    except NotStorable:
-        text = repr([part for part in passed if isinstance(part, str | int)])
-    return sha256(text.encode()).hexdigest()[:8]
 
 
 def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:

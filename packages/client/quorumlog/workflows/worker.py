@@ -194,7 +194,7 @@ class Worker(ServiceClient):
             "functions": {name: each.limits for name, each in settings.functions.items()},
             "capacity": capacity,
             "release": RELEASE,
-            "format": FORMAT,  # the previous release reads this
+            "format": FORMAT,
             "host": socket.gethostname(),
         }
         if settings.hide_values:

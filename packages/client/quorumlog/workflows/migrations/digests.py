@@ -1,6 +1,6 @@
-"""Digests of the arguments of steps, by which a replay notices that a step gets other ones (`divergence.py`).
+"""The digest of a step's arguments, which is all that an entry without a fingerprint says of them.
 
-A digest leaves out what may differ in a correct replay, and what must not be stored in any form:
+It is still stored: the previous release reads this. It leaves out:
 
     objects       whatever is not plain data, such as a connection, a client or a `SecretStr`
     credentials   parameters, keys and fields that are named like one, and all of a URL but its path
@@ -8,12 +8,11 @@ A digest leaves out what may differ in a correct replay, and what must not be st
     order         that of the items within one argument, which may come from a set
 
 What remains is hashed together, with the workflow's id, to 32 bits. Journals have these digests, so the
-rules are fixed. `siblings/` tells apart steps with equal digests.
+rules are fixed.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from base64 import b64encode
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -24,8 +23,9 @@ from hashlib import blake2s
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
-from .._protocol.redaction import is_secret_name
-from ..values import is_model, parameters_of
+from ..._protocol.redaction import is_secret_name
+from ...values import is_model, parameters_of
+from ..fields import field_names, has_default
 
 Field: TypeAlias = tuple[type, str]
 """A class, and the name of one of its fields."""
@@ -35,9 +35,7 @@ VALUES_MAX: Final = 200
 CHARACTERS_MAX: Final = 200
 
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
-_COMPACT_DATE: Final = re.compile(r"(?<![^\W_])20\d\d([/_.]?)[01]\d\1[0-3]\d(?!\d)")
 _URL: Final = re.compile(r"[\w+.-]+://[^/]*|\?.*")
-_RANDOM: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{16,}")
 _UNIX_TIMES: Final = tuple((1.5e9 * unit, 4e9 * unit) for unit in (1, 1e3, 1e6, 1e9))
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 
@@ -58,10 +56,6 @@ class Digest(NamedTuple):
     function: Callable[..., Any] | None
     passed: Sequence[Any]
     """The arguments as they were passed, with nothing left out. For a `post`: its URL and its payload."""
-    names: Sequence[str]
-    """The names of their parameters, as far as they are known."""
-    task_arguments: Sequence[tuple[str, Any]] = ()
-    """The named arguments of the tasks and branches that the step is in. Only `siblings/` compares them."""
 
     def text(self, count: int | None = None) -> str:
         """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""
@@ -71,27 +65,24 @@ class Digest(NamedTuple):
         text = f"{len(simple)}:{self._hash(simple)}"
         return f"{text}:{self._hash([*map(sorted, nested)])}" if any(nested) else text
 
-    def text_like(self, recorded: str) -> str:
-        """Return the stored form for as many arguments as a recorded one has. A deploy may add some."""
-        return self.text(int(recorded.partition(":")[0]))
+    def texts(self, count: int, fields: str) -> Iterator[str]:
+        """Yield what it may have been when a step was recorded with `count` arguments and these fields: as it
+        is, and without the fields that a deploy may have added since."""
+        yield self.text(count)
+        added: dict[Field, bool] = {}
+        for argument in self.arguments:
+            for value in (argument, *descendants(argument, limit=10 * VALUES_MAX)):
+                kind: type = type(value)
+                for name in field_names(kind):
+                    if field_tag((kind, name)) not in fields:
+                        added[kind, name] = added.get((kind, name), True) and has_default(value, name)
+        if without := {field for field, is_default in added.items() if is_default}:
+            yield self._replace(nested=[_texts(descendants(each, without)) for each in self.arguments]).text(
+                count
+            )
 
-    def values(self) -> list[str]:
-        return [*self.simple, *(value for values in self.nested for value in values)]
-
-    def random_values(self) -> list[str]:
-        return [found for value in self.values() for found in random_values_in(value)]
-
-    def replaced(self, old: str, new: str) -> Digest:
-        """Return the digest of the same arguments with one value exchanged."""
-
-        def replace(values: Sequence[str]) -> list[str]:
-            return [new if value == old else value for value in values]
-
-        return self._replace(simple=replace(self.simple), nested=[*map(replace, self.nested)])
-
-    def without(self, fields: Collection[Field]) -> Digest:
-        """Return the digest that the same arguments would have if their classes lacked some fields."""
-        return self._replace(nested=[_texts(descendants(each, fields)) for each in self.arguments])
+    def matches(self, recorded: str, fields: str) -> bool:
+        return recorded in self.texts(int(recorded.partition(":")[0]), fields)
 
     def _hash(self, values: object) -> str:
         return blake2s(repr((self.salt, values)).encode(), digest_size=4).hexdigest()
@@ -107,11 +98,11 @@ def digest_of_call(
     names = parameters_of(function).names[skipped:] if arguments else ()
     names += names[-1:] * (len(arguments) - len(names))  # those of *args
     named = [*bound_arguments(function), *zip(names, arguments, strict=False)]
-    return _digest(gid, named, function, arguments, names)
+    return _digest(gid, named, function, arguments)
 
 
 def digest_of_post(gid: str, url: str, payload: Any) -> Digest:
-    return _digest(gid, [("payload", payload)], None, (url, payload), ("url", "payload"))
+    return _digest(gid, [("payload", payload)], None, (url, payload))
 
 
 def _digest(
@@ -119,7 +110,6 @@ def _digest(
     named: Iterable[tuple[str, Any]],
     function: Callable[..., Any] | None,
     passed: Sequence[Any],
-    names: Sequence[str],
 ) -> Digest:
     arguments = [None if _is_secret(name) else value for name, value in named]
     nested: list[Sequence[str]] = []
@@ -131,16 +121,7 @@ def _digest(
             nested.append(_texts(parts := descendants(argument)))
             kinds.update(map(type, (argument, *parts)))
     fields = "".join(sorted(map(_field_tags, kinds))) if kinds else ""
-    return Digest(gid, arguments, [*map(text_of, arguments)], nested, fields, function, passed, names)
-
-
-@lru_cache(1_024)
-def field_names(kind: type) -> tuple[str, ...]:
-    """Return the fields of a dataclass, a pydantic model or a named tuple; none for any other class."""
-    if dataclasses.is_dataclass(kind):
-        return tuple(field.name for field in dataclasses.fields(kind))
-    is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_field_defaults")
-    return tuple(getattr(kind, "_fields" if is_named_tuple else "__pydantic_fields__", ()))
+    return Digest(gid, arguments, [*map(text_of, arguments)], nested, fields, function, passed)
 
 
 def field_tag(field: Field) -> str:
@@ -183,30 +164,8 @@ def text_of(value: Any) -> str:
     return str(value) if isinstance(value, Decimal | UUID) else ""
 
 
-def has_time(text: str) -> bool:
-    """Return whether a text contains a time or a date, even one like 20260301, or is a Unix time."""
-    if _TIME.search(text) or _COMPACT_DATE.search(text):
-        return True
-    return text.replace(".", "", 1).isdecimal() and _is_time(float(text))
-
-
-def random_values_in(text: str) -> list[str]:
-    """Return the parts of a text that look like random ids."""
-    return [found.replace("-", "") for found in _RANDOM.findall(text)]
-
-
 def _is_time(number: float) -> bool:
     return number > 1e9 and any(first < number < last for first, last in _UNIX_TIMES)
-
-
-def containers_in(argument: Any) -> Iterator[Any]:
-    """Yield an argument and its parts, as far as they are containers."""
-    return filter(_is_container, [argument, *descendants(argument)])
-
-
-def _is_container(value: Any) -> bool:
-    is_dataclass = dataclasses.is_dataclass(value) and not isinstance(value, type)
-    return isinstance(value, list | tuple | set | frozenset | dict) or is_dataclass or is_model(value)
 
 
 def _texts(values: Iterable[Any]) -> list[str]:
