@@ -10,9 +10,9 @@ from quorumlog import Coordinator, Saga, routing
 from quorumlog.http import HttpClient, Reply
 from quorumlog.tls import TlsFiles
 from quorumlog.tries import TRY_TIMEOUT_S
-from quorumlog.workflows.connection import HttpTransport
+from quorumlog.workflows.journal.connection import HttpTransport
 from quorumlog.workflows.service import PATIENCE_S
-from quorumlog.workflows.worker import HEARTBEAT_INTERVAL_S
+from quorumlog.workflows.worker.worker import HEARTBEAT_INTERVAL_S
 from quorumlog.xa import REGISTRATION_TIMEOUT_S
 from tests.support.coordinator.world import virtually
 

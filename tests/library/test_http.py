@@ -20,8 +20,8 @@ from quorumlog import http
 from quorumlog.http import HttpClient, Reply
 from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
 from quorumlog.tls import TlsFiles
-from quorumlog.workflows import connection
-from quorumlog.workflows.connection import HttpTransport
+from quorumlog.workflows.journal import connection
+from quorumlog.workflows.journal.connection import HttpTransport
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.endpoints import silent_endpoint
 from tests.support.ports import free_port

@@ -12,7 +12,7 @@ from coordinator.participants.allowed import parse_participant_url
 from quorumlog import Message
 from quorumlog._protocol import payload_digests
 from quorumlog._protocol.payload_digests import branch_digest, payload_digest
-from quorumlog.workflows.arguments import hashes_of_start, untyped
+from quorumlog.workflows.serialization.arguments import hashes_of_start, untyped
 
 
 def digest(payload: object, url: str = "http://shop/pay") -> str:

@@ -42,7 +42,7 @@ from pydantic import (
 
 from quorumlog import Barrier, answer_call, create_table, from_json
 from quorumlog.values import UNKNOWN, NotStorable, parameter_types, result_type, to_json
-from quorumlog.workflows.arguments import decode_arguments, encode_arguments
+from quorumlog.workflows.serialization.arguments import decode_arguments, encode_arguments
 from tests.library.value_types import Cents, Hidden, Holder, Line, LongLine, Loose, Split
 
 if TYPE_CHECKING:

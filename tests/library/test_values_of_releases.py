@@ -15,7 +15,12 @@ from pydantic.alias_generators import to_camel
 
 from quorumlog import Saga, from_json
 from quorumlog.values import Lost, NotStorable, from_stored, to_exact_json, to_stored
-from quorumlog.workflows.arguments import decode_arguments, encode_arguments, hashes_of_start, untyped
+from quorumlog.workflows.serialization.arguments import (
+    decode_arguments,
+    encode_arguments,
+    hashes_of_start,
+    untyped,
+)
 from tests.library.value_types import Account, Cents, Hidden, Holder, Line, LongLine, Loose, Private, Split
 
 DAY = date(2026, 1, 2)

@@ -14,17 +14,19 @@ from quorumlog._protocol import machine
 from quorumlog._protocol.locks import Locks
 from quorumlog.outbox.brokers.workflows import WorkflowRequests
 from quorumlog.outbox.results import SUCCESS
-from quorumlog.workflows import attempts, execution, signals, suspension, transactional
-from quorumlog.workflows.actions import Actions
-from quorumlog.workflows.attempts import Attempts
-from quorumlog.workflows.branches import Branch
-from quorumlog.workflows.children import Children
-from quorumlog.workflows.divergence import Divergence
-from quorumlog.workflows.executors import Jobs
-from quorumlog.workflows.inbox import Inbox
-from quorumlog.workflows.journal import Journal
-from quorumlog.workflows.replay import Replay
-from quorumlog.workflows.steps import StepThreads
+from quorumlog.workflows import signals, transactional
+from quorumlog.workflows.determinism.divergence import Divergence
+from quorumlog.workflows.execution import attempts, execution
+from quorumlog.workflows.execution.attempts import Attempts
+from quorumlog.workflows.execution.children import Children
+from quorumlog.workflows.execution.operator_actions import Actions
+from quorumlog.workflows.journal.journal import Journal
+from quorumlog.workflows.replay.inbox import Inbox
+from quorumlog.workflows.replay.replay import Replay
+from quorumlog.workflows.runtime.thread_pool import StepThreads
+from quorumlog.workflows.steps.branches import Branch
+from quorumlog.workflows.steps.executors import Jobs
+from quorumlog.workflows.worker import suspension
 from tests.workflow_simulator.programs import Child
 
 PLANTS = {}

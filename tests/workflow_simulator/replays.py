@@ -6,11 +6,11 @@ from contextvars import Context
 
 from quorumlog._protocol.entries import ASKED_KINDS, FORMAT
 from quorumlog.workflows import Run
-from quorumlog.workflows.branches import Branch
-from quorumlog.workflows.execution import STALL_S, Execution
-from quorumlog.workflows.service_client import ServiceClient
+from quorumlog.workflows.calls.service_client import ServiceClient
+from quorumlog.workflows.execution.execution import STALL_S, Execution
 from quorumlog.workflows.signals import Continued, Gone
-from quorumlog.workflows.worker import _prefix
+from quorumlog.workflows.steps.branches import Branch
+from quorumlog.workflows.worker.worker import _prefix
 from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
 from tests.workflow_simulator.programs import COMMON, SPECIAL

@@ -19,8 +19,9 @@ from unittest.mock import patch
 from coordinator.storage import keys
 from coordinator.testing.disk import Disk
 from quorumlog._protocol.machine import EXPIRIES_MAX
-from quorumlog.workflows import connection, suspension
-from quorumlog.workflows.worker import Worker
+from quorumlog.workflows.journal import connection
+from quorumlog.workflows.worker import suspension
+from quorumlog.workflows.worker.worker import Worker
 from tests.workflow_simulator import checks, programs
 from tests.workflow_simulator.actions import Operator
 from tests.workflow_simulator.clients import Clients

@@ -11,11 +11,11 @@ from quorumlog.http import Reply
 from quorumlog.routing import Node
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
-from quorumlog.workflows.callers import CALLER
-from quorumlog.workflows.connection import HttpTransport
-from quorumlog.workflows.execution import Execution
-from quorumlog.workflows.steps import StepThreads
-from quorumlog.workflows.world import RealWorld
+from quorumlog.workflows.execution.execution import Execution
+from quorumlog.workflows.journal.connection import HttpTransport
+from quorumlog.workflows.runtime.context import CALLER
+from quorumlog.workflows.runtime.environment import RealWorld
+from quorumlog.workflows.runtime.thread_pool import StepThreads
 from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
 from tests.workflow_simulator.loop import PROCESS, Process, now

@@ -11,7 +11,8 @@ from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
 from quorumlog._protocol import limits, machine
-from quorumlog.workflows import branches, children, execution
+from quorumlog.workflows.execution import children, execution
+from quorumlog.workflows.steps import branches
 from tests.support import ROOT
 
 LIMITS = [

@@ -10,8 +10,8 @@ from itertools import count, permutations
 from pathlib import Path
 from types import SimpleNamespace
 
-from quorumlog.workflows.fingerprints import Inputs, JournalValues
-from quorumlog.workflows.inputs import named_arguments
+from quorumlog.workflows.determinism.fingerprints import Inputs, JournalValues
+from quorumlog.workflows.determinism.inputs import named_arguments
 from quorumlog.workflows.migrations.digests import digest_of_call
 
 TICKS = count(1_800_000_000)

@@ -26,8 +26,8 @@ from quorumlog import (
     SyncWorkflows,
     Workflows,
 )
-from quorumlog.workflows.attempts import Attempts
-from quorumlog.workflows.steps import StepThreads
+from quorumlog.workflows.execution.attempts import Attempts
+from quorumlog.workflows.runtime.thread_pool import StepThreads
 from tests.library.workflows.diary import Diary
 from tests.support import ROOT
 
@@ -131,7 +131,7 @@ def test_who_waits_for_another_workflow_ends_with_its_own(url: str, kind: str) -
 
 
 def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.workflows.worker.CANCEL_S_MAX", 0.1)
+    monkeypatch.setattr("quorumlog.workflows.worker.worker.CANCEL_S_MAX", 0.1)
     flows = SyncWorkflows("q", url, grace_s=0.1)
     begins, has_ended = threading.Event(), threading.Event()
 
@@ -150,7 +150,7 @@ def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch:
 def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorumlog.workflows.steps.AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.workflows.runtime.thread_pool.AT_ONCE_MAX", 1)
     close, begins, ends = StepThreads.close, threading.Event(), threading.Event()
     monkeypatch.setattr(StepThreads, "close", lambda threads: (close(threads), ends.set()))
     flows, made = SyncWorkflows("l", url), []
@@ -176,7 +176,7 @@ def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
 
 def test_a_step_that_only_starts_a_workflow_keeps_its_slot(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may need its connection to a database after that."""
-    monkeypatch.setattr("quorumlog.workflows.steps.AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.workflows.runtime.thread_pool.AT_ONCE_MAX", 1)
     flows = SyncWorkflows("k", url)
 
     @flows.workflow

@@ -16,8 +16,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from quorumlog import NeedsAttention, Refused, RolledBack, Run, Workflows, testing
 from quorumlog.values import InvalidValue, from_stored
-from quorumlog.workflows.sharing import Surroundings
-from quorumlog.workflows.snapshots import Snapshot
+from quorumlog.workflows.introspection.shared_state import Surroundings
+from quorumlog.workflows.introspection.snapshots import Snapshot
 from tests.library.workflows.operators import act, rerun
 from tests.library.workflows.world import outcome, running, virtually
 

@@ -23,7 +23,7 @@ from quorumlog import (
     Workflows,
     outbox,
 )
-from quorumlog.workflows import results
+from quorumlog.workflows.calls import results
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import World, outcome, until, virtually, with_a_fault_anywhere

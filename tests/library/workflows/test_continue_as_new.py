@@ -11,7 +11,7 @@ import pytest
 from coordinator.storage import keys
 from quorumlog import Refused, Run
 from quorumlog._protocol.refusals import WORK_MAY_STAND
-from quorumlog.workflows import journal
+from quorumlog.workflows.journal import journal
 from tests.library.workflows.world import outcome, running, until, virtually, with_a_fault_anywhere
 from tests.support.coordinator.unpacked import records_of
 from tests.support.coordinator.world import RETENTION_S

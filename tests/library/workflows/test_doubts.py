@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel
 
 from quorumlog import Refused, Run
-from quorumlog.workflows import suspension
+from quorumlog.workflows.worker import suspension
 from tests.library.workflows.world import SUSPEND_AFTER_S, outcome, running, virtually
 
 pytestmark = pytest.mark.usefixtures("early_suspension")

@@ -12,7 +12,7 @@ import pytest
 from quorumlog import OutcomeUnknown, Refused, RolledBack, Run, WorkflowNotFound, Workflows
 from quorumlog._protocol.refusals import WORK_MAY_STAND
 from quorumlog.http import Reply
-from quorumlog.workflows.journal import Journal
+from quorumlog.workflows.journal.journal import Journal
 from tests.library.workflows.clients import connected
 from tests.library.workflows.diary import Diary, refuse
 from tests.library.workflows.world import PATIENCE_S, Process, World, running, virtually

@@ -11,7 +11,7 @@ from multiprocessing import get_context
 import pytest
 
 from quorumlog import Refused, RolledBack, Run
-from quorumlog.workflows import execution
+from quorumlog.workflows.execution import execution
 from tests.library.workflows.threads import BRIEF_S, ONCE, with_threads
 from tests.library.workflows.world import until
 

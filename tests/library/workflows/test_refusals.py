@@ -9,7 +9,7 @@ import pytest
 from quorumlog import Refused, RolledBack, Run
 from quorumlog._protocol.entries import Entry
 from quorumlog.values import NotStorable
-from quorumlog.workflows.refusals import decode_refusal, encode_class
+from quorumlog.workflows.serialization.refusals import decode_refusal, encode_class
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import World, running, virtually
 

@@ -9,7 +9,7 @@ import pytest
 
 from quorumlog import Rejected, Run
 from quorumlog._protocol.release import RELEASE
-from quorumlog.workflows import worker
+from quorumlog.workflows.worker import worker
 from tests.library.workflows.world import PATIENCE_S, World, running, virtually
 
 SENDER = {"service": "shop", "process": "w1"}

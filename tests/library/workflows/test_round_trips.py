@@ -7,9 +7,9 @@ from contextvars import Context
 import pytest
 
 from quorumlog.http import Reply
-from quorumlog.workflows import results
-from quorumlog.workflows.connection import Connection
-from quorumlog.workflows.worker import Settings, Worker
+from quorumlog.workflows.calls import results
+from quorumlog.workflows.journal.connection import Connection
+from quorumlog.workflows.worker.worker import Settings, Worker
 from tests.support.coordinator.world import virtually
 
 

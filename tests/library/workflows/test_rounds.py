@@ -23,7 +23,7 @@ from kvstore.client import TxnResult
 from kvstore.pb.rpc_pb2 import TxnResponse
 from quorumlog._protocol.pacing import IN_FLIGHT_BATCHES_MAX, RECENT_ROUNDS
 from quorumlog.http import Reply
-from quorumlog.workflows.connection import Connection
+from quorumlog.workflows.journal.connection import Connection
 from tests.library.workflows.world import World, running
 from tests.support.coordinator.world import saga, tcc, tcc_branch, virtually
 

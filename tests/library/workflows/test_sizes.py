@@ -117,7 +117,7 @@ async def test_a_workflow_receives_many_events_in_any_order(world: World) -> Non
 
 @virtually
 async def test_a_workflow_at_the_limit_of_steps_can_be_rolled_back(world, diary, monkeypatch) -> None:
-    monkeypatch.setattr("quorumlog.workflows.execution.STEPS_MAX", 2)
+    monkeypatch.setattr("quorumlog.workflows.execution.execution.STEPS_MAX", 2)
     async with running(world, order_of(diary, "a", "b", "c")) as flow:
         with pytest.raises(NeedsAttention, match="which is the limit"):
             await flow.run("1")

@@ -19,7 +19,7 @@ from quorumlog import (
     Workflows,
 )
 from quorumlog.http import Reply
-from quorumlog.workflows.calls import check_call
+from quorumlog.workflows.steps.step import check_call
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import (
     Process,

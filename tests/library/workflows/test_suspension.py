@@ -16,7 +16,7 @@ from coordinator.api.service_view import ServiceView
 from coordinator.scope import Scope
 from coordinator.storage import records
 from quorumlog import RolledBack, Run, Workflows
-from quorumlog.workflows import suspension
+from quorumlog.workflows.worker import suspension
 from tests.library.workflows.world import (
     PATIENCE_S,
     SUSPEND_AFTER_S,

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from quorumlog import Retry, Workflows
-from quorumlog.workflows.world import RealWorld
+from quorumlog.workflows.runtime.environment import RealWorld
 from tests.library.workflows.world import Process, World
 
 ONCE = Retry(attempts=1)

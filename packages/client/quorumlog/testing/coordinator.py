@@ -24,7 +24,7 @@ from .._protocol.machine import ChildEnd, Decision, Functions, Lease, Now
 from .._protocol.state import Run, Status
 from .._protocol.trace_context import read_trace, trace_fields
 from ..errors import Rejected
-from ..workflows.connection import Answer
+from ..workflows.journal.connection import Answer
 from .records import Record
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from ..databases import Source
 from ..values import InvalidValue, result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
-from ..workflows.arguments import decode_result
+from ..workflows.serialization.arguments import decode_result
 from .faults import MAY_ROLL_BACK, Fault, faults_at, stops_during_rollback
 from .runner import AnyWorkflow, Outcome, Runner, RunResult, asynchronous, set_up
 from .world import Service

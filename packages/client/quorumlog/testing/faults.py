@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from ..errors import Refused
-from ..workflows.connection import Answer
+from ..workflows.journal.connection import Answer
 
 Kind: TypeAlias = Literal[
     "crash",

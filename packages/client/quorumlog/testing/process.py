@@ -14,14 +14,14 @@ from .._protocol.limits import REQUEST_BYTES_MAX
 from ..errors import Rejected, Unavailable
 from ..http import Reply
 from ..workflows import WorkflowClient, Workflows
-from ..workflows.attempts import Attempts
-from ..workflows.connection import Answer
-from ..workflows.execution import Execution
-from ..workflows.journal import Ended
-from ..workflows.scopes import Operation
-from ..workflows.service_client import ServiceClient
+from ..workflows.calls.service_client import ServiceClient
+from ..workflows.execution.attempts import Attempts
+from ..workflows.execution.execution import Execution
+from ..workflows.journal.connection import Answer
+from ..workflows.journal.journal import Ended
+from ..workflows.replay.scopes import Operation
 from ..workflows.signals import Gone
-from ..workflows.worker import Worker
+from ..workflows.worker.worker import Worker
 from .faults import Action, Event, Kind, writes_of
 from .relay import SimulatedRelay
 from .world import TIMED, TimedAttempt

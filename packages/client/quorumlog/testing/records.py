@@ -10,7 +10,7 @@ from .._protocol.effects import Effects, with_warning
 from .._protocol.entries import Entry
 from .._protocol.machine import Decision
 from .._protocol.state import Run, Status
-from ..workflows.connection import Answer
+from ..workflows.journal.connection import Answer
 
 
 @dataclass(eq=False)

@@ -15,8 +15,8 @@ from unittest.mock import patch
 
 from .._protocol.entries import Entry
 from ..errors import Refused
-from ..workflows import refusals
-from ..workflows.identity import look_up
+from ..workflows.replay.identity import look_up
+from ..workflows.serialization import refusals
 
 
 class Renaming(NamedTuple):

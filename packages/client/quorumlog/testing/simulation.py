@@ -14,10 +14,12 @@ from unittest.mock import patch
 
 from ..databases import Source
 from ..errors import Rejected
-from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows, background, journal
-from ..workflows.service_client import Call
+from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows
+from ..workflows.calls.service_client import Call
+from ..workflows.journal import journal
+from ..workflows.runtime import background
 from ..workflows.signals import Gone
-from ..workflows.worker import GRACE_S
+from ..workflows.worker.worker import GRACE_S
 from .clocks import BiasedRandom, Clocks, in_step
 from .coordinator import Coordinator
 from .faults import Fault, Injector

@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 from .._protocol.signing import VerifiedQuery
 from ..http import NO_ANSWER_IN_TIME, Reply
 from ..responses import Response
-from ..workflows.branches import Branch
-from ..workflows.callers import CALLER
+from ..workflows.runtime.context import CALLER
+from ..workflows.steps.branches import Branch
 from .io_loop import IoLoop
 
 Result = TypeVar("Result")

@@ -1,8 +1,8 @@
 """Workflows for programs without asyncio, such as scripts and services that use Flask or Django.
 
 `Workflows` does all the work, on an event loop in a background thread. Each running workflow function has its
-own thread too (`threads.py`). The classes here forward to the asynchronous ones, and block for their results.
-The declarations under TYPE_CHECKING describe the forwarded methods to type checkers.
+own thread too (`workflow_threads.py`). The classes here forward to the asynchronous ones, and block for
+their results. The declarations under TYPE_CHECKING describe the forwarded methods to type checkers.
 """
 
 from __future__ import annotations
@@ -35,17 +35,23 @@ from typing import (
 
 from ..acks import Ack
 from ..databases import WrongUse
-from . import background
-from .arguments import HasFunction, encode_progress
-from .finishing import CLOCK
-from .forks import Race
-from .frameworks import APPLICATIONS, Applications, close_connections, current_application, like_a_request
+from .introspection.reloaders import until_reloader_runs
 from .options import FOREVER, Retry
-from .reloaders import until_reloader_runs
 from .run import STEP_IN_STEP, Run
+from .runtime import background
+from .runtime.completion_order import CLOCK
+from .runtime.frameworks import (
+    APPLICATIONS,
+    Applications,
+    close_connections,
+    current_application,
+    like_a_request,
+)
+from .runtime.workflow_threads import Said, Waiting, in_thread
+from .serialization.arguments import HasFunction, encode_progress
 from .service import Workflow, Workflows
-from .shutdown import on_stop_signal
-from .threads import Said, Waiting, in_thread
+from .steps.forks import Race
+from .worker.shutdown import on_stop_signal
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -53,15 +59,15 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from ..databases import Source
+    from .calls.service_client import Status
     from .options import Schedule
-    from .service_client import Status
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 THREADS_MAX: Final = 1_000
-"""Concurrent workflows in one worker (`places.py`). Each holds a thread, until it ends or is suspended."""
+"""Concurrent workflows in one worker (`slots.py`). Each holds a thread, until it ends or is suspended."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -228,7 +234,7 @@ class SyncRun:
         try:
             with suppress(StopAsyncIteration):
                 while True:
-                    yield self._wait(race.asend(None))  # `anext` would hide the wait from `foreign.py`
+                    yield self._wait(race.asend(None))  # `anext` would hide the wait from `external_waits.py`
         finally:
             if current_thread() is self._thread:  # or the garbage collector has come to an ended workflow
                 with suppress(asyncio.CancelledError):  # a finalizer cannot raise, and the next step will

@@ -8,9 +8,9 @@ from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from ..acks import Ack
 from ..tls import File
-from . import background
+from .calls.service_client import Status
 from .client import Typed, WorkflowClient
-from .service_client import Status
+from .runtime import background
 from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")

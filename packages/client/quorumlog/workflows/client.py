@@ -12,12 +12,12 @@ from ..cancellation import shielded
 from ..initiator import TIMEOUT_S
 from ..tls import File, TlsFiles
 from ..values import result_type
-from .arguments import function_of
 from .blocking import SyncRun, SyncWorkflow
-from .connection import HttpTransport, Transport
+from .calls.service_client import Call, ServiceClient, Status
+from .journal.connection import HttpTransport, Transport
 from .run import Run
+from .serialization.arguments import function_of
 from .service import Workflow
-from .service_client import Call, ServiceClient, Status
 from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")

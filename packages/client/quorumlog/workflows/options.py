@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
 from .._protocol.backoff import backoff_s
-from .arguments import check_name
+from .serialization.arguments import check_name
 
 SECONDS_MAX: Final = 1_000 * 365 * 86_400
 

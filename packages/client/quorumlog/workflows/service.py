@@ -16,14 +16,14 @@ from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..tls import File, TlsFiles
 from ..values import result_type, signature_of
-from .arguments import HasFunction, encode_arguments
-from .connection import HttpTransport, Transport
+from .calls.service_client import Call, Status, not_running
+from .journal.connection import HttpTransport, Transport
 from .options import Definition, Limits, Schedule
 from .run import Run
-from .service_client import Call, Status, not_running
-from .shutdown import on_stop_signal
-from .worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
-from .world import RealWorld, World
+from .runtime.environment import RealWorld, World
+from .serialization.arguments import HasFunction, encode_arguments
+from .worker.shutdown import on_stop_signal
+from .worker.worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")

@@ -18,9 +18,9 @@ from .._protocol.limits import NAME_CHARACTERS_MAX
 from ..databases import AsyncSource
 from ..outbox.brokers.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL
 from ..outbox.table import store
-from .arguments import check_name, function_of
-from .execution import DATA_BYTES_MAX
-from .service_client import Call, check_gid, message_fields
+from .calls.service_client import Call, check_gid, message_fields
+from .execution.execution import DATA_BYTES_MAX
+from .serialization.arguments import check_name, function_of
 
 if TYPE_CHECKING:
     from .client import Typed

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..._protocol.entries import Entry
-from ..replay import Effects, Replay
-from ..scopes import Operation, Place, Scope
+from ..replay.replay import Effects, Replay
+from ..replay.scopes import Operation, Place, Scope
 from .legacy import Frontier, Legacy
 
 

@@ -25,7 +25,7 @@ from ..._protocol.entries import Entry
 from ..._protocol.redaction import is_credential_name
 from ...transactions import to_payload
 from ...values import NotStorable, to_exact_json
-from ..fields import field_names
+from ..serialization.fields import field_names
 from .digests import VALUES_MAX, Digest
 
 _HASHES: Final = re.compile(r"([dpt])\d+\.([0-9a-f]{8})")

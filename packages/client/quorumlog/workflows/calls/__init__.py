@@ -1,0 +1,1 @@
+"""Calls of workflows, from a client or from another workflow: start, await, signal and cancel."""

@@ -1,0 +1,378 @@
+"""The calls from one workflow to another: start, run, await the result, send and cancel.
+
+    made by                     the journal gets                  so that
+    --------------------------  --------------------------------  -------------------------------------------
+    the function itself         `call`, and then its outcome      a replay does not make the call again
+    a step or a compensation    `request`, before it is sent      a rerun is refused, and a retry of the step
+                                                                  sends no message twice
+    either, to await a child    `child`, before that is created   a rollback cancels the child
+
+A call of the function takes no step id, so a deploy may add or remove one, unless a replay could take it for
+another (`child_ids.py`). It goes unrecorded if the journal is already further, as after such a deploy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from functools import partial
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+
+from ..._protocol.backoff import backoff_s
+from ..._protocol.entries import Entry
+from ...advice import warn_once
+from ...errors import NeedsAttention, Rejected, Stopped, WorkflowNotFound
+from ..determinism.child_ids import data_of_start, describe_start, digest_of, key_of
+from ..determinism.fingerprints import Inputs
+from ..determinism.inputs import Input
+from ..execution.attempts import Attempts
+from ..journal.connection import AccessDenied, Answer
+from ..journal.journal import Ended
+from ..migrations.digests import digest_of_post
+from ..replay.identity import identify, is_call_of_workflow
+from ..replay.outcomes import ended_of, entry_of
+from ..replay.scopes import Work
+from ..runtime.context import CALLER, Caller
+from ..signals import Cancelled, Gone, Halted
+from ..steps.branches import Branch
+
+if TYPE_CHECKING:
+    from .service_client import Call, ServiceClient
+
+Value = TypeVar("Value")
+Verb: TypeAlias = Literal["start", "run", "result", "send", "cancel"]
+Request: TypeAlias = Callable[[Caller], Awaitable[Ended | None]]
+
+_SKIPPED: Final = (
+    "an earlier round has already used the id {gid} for a workflow that has ended, so this round would skip"
+    " its work. Put the round into the id, or read the old outcome with `result`"
+)
+_RESENT: Final = (
+    "workflow %s: a retry of the step %s sends a message without an id, which is dropped if an earlier"
+    " attempt has sent an equal one. If the step resumes where it failed, pass `message_id=` with each"
+)
+
+logger = logging.getLogger("quorumlog.workflows")
+
+
+class Starter(NamedTuple):
+    """The call that has created a workflow, which the coordinator keeps as text."""
+
+    verb: str
+    round: str
+    gid: str
+
+    def __str__(self) -> str:
+        return " ".join(self)
+
+    def repeats(self, earlier: str) -> bool:
+        """Return whether this is the same call in another round."""
+        verb, _, rest = earlier.partition(" ")
+        return earlier != str(self) and (verb, rest.partition(" ")[2]) == (self.verb, self.gid)
+
+
+class ChildCall:
+    """One call about the workflow `gid`. Its public methods are those of `ServiceClient`."""
+
+    def __init__(self, client: ServiceClient, caller: Caller, gid: str) -> None:
+        self._client = client
+        self._client_loop = asyncio.get_running_loop()
+        self._caller = caller
+        self._gid = gid
+        self._execution = caller.execution
+        self._children = caller.execution.children
+        self._is_local = client.is_in(caller.execution.home)
+        """Whether both workflows are in one cluster. Only then can one be the other's child."""
+        self._place = Entry("child")
+        self._key = ""
+        """What identifies the call in a replay."""
+        self._inputs: Inputs | None = None
+        """The data that a call of the function passes."""
+
+    async def start(self, call: Call) -> None:
+        async def request(caller: Caller) -> None:
+            await self._record(caller, "start")
+            await self._start(caller, "start", call, "")
+
+        await self._perform(self._entry_of_start("start", call), request)
+
+    async def run(self, call: Call) -> Ended:
+        async def request(caller: Caller) -> Ended:
+            parent = await self._adopt(caller, "run")
+            return await self._until_ended(caller, partial(self._start, caller, "run", call, parent))
+
+        return await self._await(self._entry_of_start("run", call), request)
+
+    async def result(self) -> Ended:
+        async def request(caller: Caller) -> Ended:
+            parent = await self._adopt(caller, "result") if self._gid in self._children.started else ""
+            return await self._until_ended(caller, partial(self._ask_for_result, parent))
+
+        return await self._await(self._entry("result"), request)
+
+    async def send(self, route: str, body: Mapping[str, str], *, has_id: bool = True) -> None:
+        """Send an event or a message. Without `has_id`, the message has a random one."""
+
+        async def request(caller: Caller) -> None:
+            fields, nonce = dict(body), await self._record(caller, "send")
+            if nonce and not has_id and isinstance(caller, Attempts):
+                content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
+                fields["message_id"] = f"{content[:24]}-{caller.count_in_attempt(content)}"
+                if caller.has_sent_before:
+                    _warn_of_resending(caller)
+            await self._ask(self._client.tell(self._gid, route, fields))
+
+        entry, name = self._entry("send"), body.get("name") or body["event"]
+        if isinstance(self._caller, Branch):
+            entry = self._with_data(entry, json.loads(body["data"]))
+        detail = body.get("message_id", name) if has_id else digest_of(name, body["data"])
+        await self._perform(entry, request, detail)
+
+    async def cancel(self, reason: str) -> None:
+        """A compensation that cancels what its workflow has started is done only once that has ended.
+
+        If its step has not succeeded, the other workflow may not exist. There is nothing to cancel then, but
+        the start may still be on its way, also from an earlier worker. So the coordinator reserves the id.
+        """
+
+        async def request(caller: Caller) -> None:
+            await self._record(caller, "cancel")
+            may_be_missing = _compensates_unfinished_step(caller)
+            is_started = self._gid in self._children.started
+            body: dict[str, object] = {"data": reason}
+            if may_be_missing and is_started and self._execution.replay.rollback:  # a rerun needs the id
+                body |= {"prevent_start": True, "parent": self._execution.gid}
+            try:
+                await self._ask(self._client.tell(self._gid, "cancel", body))
+            except WorkflowNotFound:
+                if may_be_missing:
+                    return
+                raise
+            if caller.is_undo and is_started:
+                self._children.cancelled.append(
+                    await self._until_ended(caller, partial(self._ask_for_result, ""))
+                )
+
+        await self._perform(self._entry("cancel"), request)
+
+    # --- who calls ------------------------------------------------------------------------------------------
+
+    def _entry(self, verb: Verb) -> Entry:
+        return Entry("call", type=verb, name=self._gid)
+
+    def _entry_of_start(self, verb: Verb, call: Call) -> Entry:
+        """A fingerprint stands for the arguments, as it does in any retry of a start."""
+        if not isinstance(self._caller, Branch):
+            return self._entry(verb)
+        entry = self._entry(verb)._replace(data=describe_start(call.gid, call.name, call.arguments))
+        return self._with_data(entry, call.fingerprint_hash or data_of_start(call.function, call.arguments))
+
+    def _with_data(self, entry: Entry, data: object) -> Entry:
+        execution, given = self._execution, [Input("data", "data", data)]
+        digest = digest_of_post(execution.gid, "", None)
+        self._inputs = Inputs(execution.journal_values, execution.function, digest, given)
+        return entry._replace(sibling=self._inputs.fingerprint.encode())
+
+    def _compare(self, entry: Entry) -> None:
+        """Halt if a call of the function, or a step that is only a call, differs from the journal."""
+        caller, execution = self._caller, self._execution
+        if execution.child_ids is None or caller.is_undo:
+            return
+        if isinstance(caller, Branch):
+            entry = entry._replace(place=caller.place_of_call)
+        elif isinstance(caller, Attempts) and is_call_of_workflow(caller.operation.entry):
+            entry = entry._replace(kind="request", id=caller.operation.id)
+        else:
+            return
+        try:
+            recorded = execution.child_ids.check(entry, self._key)
+            if self._inputs is not None:
+                execution.compare_call(
+                    entry, recorded, self._inputs, is_new=execution.child_ids.is_new(self._key)
+                )
+        except Halted as error:
+            execution.fail(error)
+
+    async def _await(self, entry: Entry, request: Request) -> Ended:
+        ended = await self._perform(entry, request)
+        assert ended is not None
+        return ended
+
+    async def _perform(self, entry: Entry, request: Request, detail: str = "") -> Ended | None:
+        """Make a call, or replay it. Raises Gone."""
+        caller, execution, verb = self._caller, self._execution, entry.type
+        self._key = key_of(entry, detail)
+        if isinstance(caller, Branch) and execution.is_over and execution.journal.ended is None:
+            raise Gone  # it is unwound, as at a suspension
+        self._compare(entry)
+        if not isinstance(caller, Branch):
+            return await _in_loop(execution.loop, _awaited(request, caller))
+        is_wait = verb in ("run", "result")
+        operation = caller.call(entry, self._key, Work(partial(self._outcome, request), only_waits=is_wait))
+        if verb == "run":
+            self._place = caller.note_child(self._gid)
+        if operation is not None:
+            is_cleanup = caller.scope.is_closed
+            try:
+                outcome = await execution.perform(operation)
+            except Cancelled:  # a function may still tell others, as in a `finally` block
+                if is_wait or (verb == "start" and not is_cleanup):
+                    raise
+            else:
+                if outcome.kind != "done" or outcome.data:
+                    return self._restore(outcome)
+        if verb != "result":
+            self._children.unrecorded.add(self._gid)
+        try:
+            return await self._with_retries(request, caller)
+        finally:
+            execution.may_suspend = False  # a late replay could find that the cluster has forgotten the other
+
+    async def _outcome(self, request: Request) -> Entry:
+        """Make a call of the function, and return the entry for its outcome."""
+        caller = CALLER.get()
+        assert caller is not None
+        try:
+            ended = await self._with_retries(request, caller)
+        except Rejected as error:
+            text = str(error).removeprefix(f"transaction {self._gid}: ")
+            return Entry("failed", data=text, error=f"{type(error).__module__}:{type(error).__name__}")
+        if ended is None:
+            return Entry("done", data="null")
+        if ended.succeeded and not self._execution.take_room(ended.text):
+            return Entry("done")  # the function asks for this result each time
+        return entry_of(self._gid, ended)
+
+    def _restore(self, outcome: Entry) -> Ended:
+        if outcome.kind == "failed" and not outcome.error.endswith(Stopped.__name__):
+            is_missing = outcome.error.endswith(WorkflowNotFound.__name__)
+            raise (WorkflowNotFound if is_missing else Rejected)(self._gid, outcome.data)
+        return ended_of(self._gid, outcome)
+
+    async def _with_retries(self, request: Request, caller: Caller) -> Ended | None:
+        """Wait through outages, and halts of the other workflow. A replay of the function would see none."""
+        retries = 0
+        try:
+            while True:
+                try:
+                    return await request(caller)
+                except Exception as error:
+                    is_final = isinstance(error, Rejected) and not isinstance(error, AccessDenied)
+                    if is_final or self._client.is_closed:
+                        raise
+                    if isinstance(error, NeedsAttention):
+                        self._flag(f"it waits for a child that has halted: {error}")
+                    with self._children.awaiting(""):  # nothing would wake it from a suspension
+                        await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
+                    retries += 1
+        finally:
+            self._flag("")
+
+    def _flag(self, attention: str) -> None:
+        if not self._execution.is_over:
+            self._execution.health.flag(f"child {self._gid}", attention)
+
+    # --- what the journal gets ------------------------------------------------------------------------------
+
+    async def _record(self, caller: Caller, verb: Verb) -> str:
+        """Store that a request is about to be sent. Return a random text for its step, or "". Raises Gone."""
+        if not isinstance(caller, Attempts):
+            return ""
+        step, nonce = caller.operation.entry, ""
+        try:
+            if step.kind == "call":
+                await self._execution.until(lambda: caller.operation.is_begun, unless_halted=False)
+            else:
+                undo = step.undo if caller.is_undo else ""
+                key = self._key if verb == "send" and is_call_of_workflow(step) else ""
+                entry = Entry("request", step.id, verb, self._gid, undo=undo, seen=step.seen, data=key)
+                nonce = await self._children.record_request(entry)
+        except Gone:
+            ended = self._execution.journal.ended
+            if ended is None or not ended.succeeded:  # a step may outlive a workflow that has succeeded
+                raise
+        await self._stay_behind_rewind(caller)
+        return nonce
+
+    async def _adopt(self, caller: Caller, verb: Verb) -> str:
+        """Store that the workflow is awaited. Return the id of its parent; "" if it is no child."""
+        if caller.is_undo or not self._is_local:
+            await self._record(caller, verb)
+            return ""
+        _whole_step(caller)  # its beginning is stored together with the child
+        entry = self._place if self._place.name and caller is self._caller else caller.note_child(self._gid)
+        await self._children.record(entry._replace(type=verb))
+        await self._stay_behind_rewind(caller)
+        return self._execution.gid
+
+    async def _stay_behind_rewind(self, caller: Caller) -> None:
+        """Never send a request that was recorded after an operator's rerun was accepted, and so checked."""
+        if self._gid in self._execution.actions.late_children and not caller.is_undo:
+            await caller.wait_for_child(self._execution.until(lambda: False, unless_halted=False))
+
+    # --- requests -------------------------------------------------------------------------------------------
+
+    async def _start(self, caller: Caller, verb: Verb, call: Call, parent: str) -> Answer:
+        execution = self._execution
+        reruns = execution.actions.reruns(caller.operation.id) if isinstance(caller, Attempts) else 0
+        starter = Starter(verb, f"{execution.claimed.get('generation', 0)}.{reruns}", execution.gid)
+        answer = await self._ask(self._client.ask_to_start(call, parent=parent, started_by=str(starter)))
+        is_repeated = answer["is"] == "ended" and starter.repeats(answer.get("started_by", ""))
+        if is_repeated and self._gid not in self._children.handed_on:
+            execution.fail(Halted(_SKIPPED.format(gid=self._gid)))
+        return answer
+
+    def _ask_for_result(self, parent: str) -> Awaitable[Answer]:
+        return self._ask(self._client.ask(self._gid, {"do": "result", "parent": parent}))
+
+    async def _until_ended(self, caller: Caller, ask: Callable[[], Awaitable[Answer]]) -> Ended:
+        with self._children.awaiting(self._gid if self._is_local else ""):
+            while (answer := await ask())["is"] != "ended":
+                if answer.get("trouble"):
+                    raise NeedsAttention(self._gid, answer["trouble"])
+                self._flag("")
+                if self._is_local:
+                    self._children.announce(self._gid, _whole_step(caller))
+                if ended := await caller.wait_for_child(self._ask(self._client.wait(self._gid))):
+                    return ended
+        return Ended.of(answer)
+
+    def _ask(self, request: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
+        return _in_loop(self._client_loop, request)
+
+
+def _warn_of_resending(caller: Attempts) -> None:
+    """A step that is nothing but `send_message` can only repeat its message."""
+    step, function = caller.operation.entry, caller.operation.function
+    if function and (caller.is_undo or not is_call_of_workflow(step)):
+        place = identify(function), caller.is_undo
+        warn_once(logger, place, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
+
+
+def _compensates_unfinished_step(caller: Caller) -> bool:
+    if not (isinstance(caller, Attempts) and caller.is_undo):
+        return False
+    _, outcome = caller.execution.replay.outcomes.get(caller.operation.id, (0, None))
+    return outcome is None or outcome.kind != "done"
+
+
+def _whole_step(caller: Caller) -> str:
+    """If a step does nothing but await a workflow: record its beginning, and return its id."""
+    if not (isinstance(caller, Attempts) and caller.is_only_a_call):
+        return ""
+    caller.execution.replay.record_beginning(caller.operation)
+    return caller.operation.id
+
+
+async def _awaited(request: Request, caller: Caller) -> Ended | None:
+    return await request(caller)
+
+
+def _in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
+    """A step in a thread may use a client that has another event loop than its workflow."""
+    if loop is asyncio.get_running_loop():
+        return coroutine
+    return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, loop))

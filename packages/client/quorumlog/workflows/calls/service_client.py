@@ -1,0 +1,351 @@
+"""The requests about a service's workflows that any process can make: start, await, signal and cancel.
+
+`WorkflowClient` needs no more than this. A `Worker` extends it, and runs the workflows that it starts itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextvars import Context
+from functools import partial
+from math import inf
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+
+from ..._protocol import fingerprints
+from ..._protocol.backoff import backoff_s
+from ..._protocol.starts import WITH_FINGERPRINT
+from ..._protocol.trace_context import trace_fields
+from ...acks import Ack, read_ack
+from ...databases import WrongUse
+from ...errors import (
+    NeedsAttention,
+    OutcomeUnknown,
+    Rejected,
+    RolledBack,
+    Stopped,
+    TransactionError,
+    Unavailable,
+)
+from ...initiator import TIMEOUT_S, urls_of
+from ...tracing import current_trace
+from ...values import parameters_of, to_json
+from ..introspection.tasks import start_task
+from ..journal.connection import AccessDenied, Answer, Connection, Home, Transport, rejection
+from ..journal.journal import Ended
+from ..options import Limits
+from ..runtime.context import current_caller
+from ..runtime.slots import Places
+from ..serialization.arguments import (
+    are_equal_arguments,
+    check_name,
+    decode_result,
+    encode_arguments,
+    hashes_of_start,
+    untyped,
+)
+from ..steps.branches import Branch
+from .child_calls import ChildCall
+from .results import Results
+
+Value = TypeVar("Value")
+
+Status: TypeAlias = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
+"""A workflow counts as running until it has ended, also while it is queued, waits or is being compensated,
+unless it needs attention: it has halted, a step keeps failing, or it would wait forever."""
+
+_GID: Final = re.compile(r"(?!\.\.?$)\S{1,128}")
+
+
+class Call(NamedTuple):
+    """A request to start a workflow."""
+
+    gid: str
+    name: str
+    function: Callable[..., Any]
+    """Its signature and annotations describe the arguments."""
+    arguments: str
+    limits: Limits = Limits()
+    fingerprint_hash: str = ""
+
+    @classmethod
+    def of(
+        cls, function: str | Callable[..., Any], gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Call:
+        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id.
+
+        The keyword `fingerprint` is an argument of the function if that may accept it.
+        """
+        check_gid(gid)
+        name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
+        parameters, named, stated = parameters_of(function), dict(kwargs), ""
+        if "fingerprint" not in parameters.names and not parameters.more_named:
+            # With the name in the hash, no caller gets the result of another function.
+            stated = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
+        return cls(gid, name, function, encode_arguments(function, args, named), fingerprint_hash=stated)
+
+    def fields(self) -> dict[str, str]:
+        """Return the fields of a request that say what to start."""
+        return {
+            "function": self.name,
+            "arguments": self.arguments,
+            **hashes_of_start(str(self.gid), self.name, self.function, self.arguments),
+            **({fingerprints.FIELD: self.fingerprint_hash} if self.fingerprint_hash else {}),
+        }
+
+
+def check_gid(gid: str) -> None:
+    """Raise Rejected for an invalid id. It could spoil a whole batch."""
+    if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():
+        raise Rejected(
+            repr(gid)[:200], "gid must be 1 to 128 printable characters without white space, and not . or .."
+        )
+
+
+def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, str]:
+    """Encode a message. Without an id, a random one still makes the library's own retries idempotent."""
+    message_id = secrets.token_hex(12) if message_id is None else message_id
+    check_name(name, "the name of a message")
+    check_name(message_id, "the id of a message")
+    return {"name": name, "message_id": message_id, "data": to_json(value, "a message")}
+
+
+class ServiceClient:
+    """Its public methods raise TransactionError."""
+
+    def __init__(
+        self, service: str, transport: Transport, home: Home, context: Context, places: float = inf
+    ) -> None:
+        """`home` identifies the cluster. All tasks run with a copy of `context`."""
+        self.connection = Connection(transport, service)
+        self._service = service
+        self.home = home
+        self._context = context
+        self._places = Places(places)
+        self._results = Results(self.connection, self._spawn, self._runs_here)
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self.is_closed = False
+
+    async def close(self) -> None:
+        """End all requests. Their callers get RuntimeError."""
+        self.is_closed = True
+        for task in self._tasks:
+            task.cancel()
+        self._results.close()
+        self.connection.close()
+
+    # --- what a worker overrides ----------------------------------------------------------------------------
+
+    def _runs_here(self, gid: str) -> bool:
+        return False
+
+    def _accept(self, gid: str, answer: Answer) -> None:
+        """Run a workflow if the answer to its start is a claim."""
+
+    def refresh(self, gid: str) -> None:
+        """Fetch the new entries of a workflow if it runs here, without waiting for a hint."""
+
+    # --- starting and awaiting workflows --------------------------------------------------------------------
+
+    async def start(self, call: Call) -> Ack:
+        """Start a workflow unless it exists, even if the caller is cancelled."""
+        if child := self._child(call.gid):
+            await child.start(call)
+            return Ack()
+        return read_ack((await self.ask_to_start(call)).get("ack"), call.gid)
+
+    async def run(self, call: Call, returns: Any) -> Any:
+        """Start a workflow unless it exists, and return its result."""
+        return _result(call.gid, await self.outcome(call), returns)
+
+    async def result(self, gid: str, returns: Any) -> Any:
+        """Wait for the end of a workflow, and return its result."""
+        with self._places.lent(gid):
+            if child := self._child(gid):
+                ended = await child.result()
+            else:
+                ended = await self._until_ended(gid, partial(self.ask, gid, {"do": "result"}))
+        return _result(gid, ended, returns)
+
+    async def outcome(self, call: Call) -> Ended:
+        """Start a workflow unless it exists, and wait for its end."""
+        with self._places.lent(call.gid):
+            if child := self._child(call.gid):
+                return await child.run(call)
+            return await self._until_ended(call.gid, partial(self.ask_to_start, call))
+
+    async def _until_ended(self, gid: str, ask: Callable[[], Awaitable[Answer]]) -> Ended:
+        answer = await ask()
+        while answer["is"] != "ended":
+            read_ack(answer.get("ack"), gid)
+            if answer.get("trouble"):
+                raise NeedsAttention(gid, answer["trouble"])
+            if ended := await self.wait(gid):
+                return ended
+            try:
+                answer = await ask()
+            except AccessDenied as error:  # it would say that the workflow was not started
+                raise OutcomeUnknown(gid, f"it goes on, but waiting for it was refused: {error}") from None
+        return Ended.of(answer)
+
+    def _child(self, gid: str) -> ChildCall | None:
+        """Return what makes a call if it comes from a workflow, whose journal records it."""
+        caller = current_caller()
+        if caller is None:
+            return None
+        check_gid(gid)
+        return ChildCall(self, caller, gid)
+
+    def is_in(self, home: Home) -> bool:
+        """Return whether this client's cluster is the one at these URLs."""
+        return home == self.home or not {*urls_of(home)}.isdisjoint(urls_of(self.home))
+
+    async def wait(self, gid: str) -> Ended | None:
+        """Return the outcome of a workflow that ends in this process. None means: ask the coordinator."""
+        self._check_open()
+        return await self._results.wait(gid)
+
+    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
+        self._check_open()
+        command = {
+            "do": WITH_FINGERPRINT if call.fingerprint_hash else "start",
+            **call.fields(),
+            "parent": parent,
+            **call.limits._asdict(),
+            **trace_fields(current_trace()),
+        }
+        if started_by:
+            command["started_by"] = started_by
+        first: asyncio.Future[Answer | TransactionError | None] = asyncio.get_running_loop().create_future()
+        self._spawn(self._start(call.gid, command, first)).add_done_callback(lambda _: _settle(first, None))
+        answer = await first
+        self._check_open()
+        assert answer is not None
+        if isinstance(answer, TransactionError):
+            raise answer
+        if answer["is"] != "taken":
+            return answer
+        if not are_equal_arguments(call.function, answer["arguments"], call.arguments):
+            raise Rejected(
+                call.gid, f"409: there is another transaction with the id {call.gid}: other arguments"
+            )
+        same = call._replace(arguments=answer["arguments"])
+        return await self.ask_to_start(same, parent=parent, started_by=started_by)
+
+    async def _start(
+        self, gid: str, command: Answer, first: asyncio.Future[Answer | TransactionError | None]
+    ) -> None:
+        """Send a start, and retry for as long as its outcome is unknown: this worker may own the workflow."""
+        loop = asyncio.get_running_loop()
+        deadline, retries, may_be_stored = loop.time() + TIMEOUT_S, 0, False
+        while True:
+            try:
+                answer = await self.connection.command(gid, command)
+                if answer["is"] != "error":
+                    self._accept(gid, answer)
+                    return _settle(first, answer)
+                if not answer["retry"]:
+                    return _settle(first, Rejected(gid, f"{answer['status']}: {answer['error']}"))
+                if loop.time() >= deadline:  # the coordinator is full, or is being upgraded
+                    return _settle(first, Unavailable(gid, answer["error"]))
+            except TransactionError as error:
+                _settle(first, error)
+                may_be_stored |= isinstance(error, OutcomeUnknown)
+                if not may_be_stored:
+                    return None
+            await asyncio.sleep(backoff_s(retries, first_s=0.05, max_s=2))
+            retries += 1
+
+    # --- other requests -------------------------------------------------------------------------------------
+
+    async def send_event(self, gid: str, event: str, value: Any) -> Ack:
+        return await self._send(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
+
+    async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
+        if message_id is None and isinstance(current_caller(), Branch):
+            raise WrongUse("a replay may send this again: pass a message_id, or send the message in a step")
+        fields = message_fields(name, value, message_id)
+        return await self._send(gid, "message", fields, has_id=message_id is not None)
+
+    async def _send(self, gid: str, route: str, body: Mapping[str, str], *, has_id: bool = True) -> Ack:
+        if child := self._child(gid):
+            await child.send(route, body, has_id=has_id)
+            return Ack()
+        return read_ack((await self.tell(gid, route, body)).get("ack"), gid)
+
+    async def cancel(self, gid: str, reason: str) -> Ack:
+        if child := self._child(gid):
+            await child.cancel(reason)
+            return Ack()
+        return read_ack((await self.tell(gid, "cancel", {"data": reason})).get("ack"), gid)
+
+    async def status(self, gid: str) -> Status:
+        answer = await self.ask(gid, {"do": "result"})
+        if answer["is"] != "ended":
+            return "needs attention" if answer.get("needs_attention") else "running"
+        ended = Ended.of(answer)
+        return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
+
+    async def progress(self, gid: str, returns: Any) -> Any:
+        return decode_result((await self.ask(gid, {"do": "progress"}))["data"], returns)
+
+    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
+        """Send a request that appends to a workflow's journal."""
+        self._check_open()
+        answer = await self.connection.request(route, {"gid": gid, **body})
+        self.refresh(gid)
+        return answer
+
+    async def ask(self, gid: str, command: Mapping[str, str]) -> Answer:
+        """Send a command that need not wait for the others of its workflow."""
+        check_gid(gid)
+        self._check_open()
+        asked = self.connection.command(gid, command, is_read=True)
+        try:
+            await asyncio.wait([asked])  # `close` cancels it, and that must not cancel the caller
+        finally:
+            asked.cancel()
+        self._check_open()
+        answer = asked.result()
+        if answer["is"] == "error":
+            raise (Unavailable if answer["retry"] else rejection(answer["status"]))(
+                gid, f"{answer['status']}: {answer['error']}"
+            )
+        return answer
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
+        return self._track(start_task(coroutine, self._context.copy()))
+
+    def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
+        """Have a task cancelled by `close`."""
+        if task not in self._tasks:  # an attempt that has timed out may outlive several executions
+            self._tasks[task] = None
+            task.add_done_callback(self._tasks.pop)
+        return task
+
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise not_running(self._service)
+
+
+def not_running(service: str) -> RuntimeError:
+    return RuntimeError(f"the workflows of {service} do not run: use them inside their `with` block")
+
+
+def _settle(future: asyncio.Future[Any], result: object) -> None:
+    if not future.done():
+        future.set_result(result)
+
+
+def _result(gid: str, ended: Ended, returns: Any) -> Any:
+    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
+    if not ended.succeeded:
+        error = (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
+        if ended.may_be_committed is not None:
+            error.may_be_committed = ended.may_be_committed
+        raise error
+    if current_caller() is None:
+        read_ack(ended.ack, gid)
+    return decode_result(ended.text, returns)

@@ -1,0 +1,1 @@
+"""The checks that a replay does what the first run did, with the same data."""

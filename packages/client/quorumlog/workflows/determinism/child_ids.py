@@ -1,0 +1,131 @@
+"""Compares the calls of other workflows that a replay makes with those in the journal.
+
+A call is identified by its key, not by its position, so recorded calls may change places.
+
+    a call of the replay                                          is
+    ------------------------------------------------------------  --------------------------------------------
+    has a recorded key, and the recorded data                     that call
+    has a recorded key, and other data                            that call, whose values are then tainted as
+                                                                  those of a step are (`divergence.py`)
+    has a new key, at the place of a recorded call of its kind    a difference: it may repeat that call, as
+    that the replay has not made                                  with an id from `uuid4()`
+    has a new key anywhere else                                   a new call
+
+A difference halts the workflow. Calls that were recorded before an operator's `tx accept` make none.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+from ..._protocol.entries import Entry
+from ..._protocol.hints import tx_command
+from ..._protocol.holds import ACCEPT, DIFFERS
+from ..._protocol.payload_digests import parse_without_credentials
+from ..serialization.arguments import blank_credentials, canonical_arguments
+from ..signals import Halted
+
+_NEW_ID: Final = (
+    "it has {recorded} here, and would now make that call {asked}, perhaps for the same work. Derive ids"
+    " from run.id or take them from run.uuid(), loop over sorted(items), and put a change behind run.patched."
+    " Code that makes the recorded call first can resume it. If both calls are meant, run `{accept}`"
+)
+_DONE: Final = {
+    "start": "started",
+    "run": "run",
+    "send": "sent a message or an event to",
+    "cancel": "cancelled",
+}
+
+
+def key_of(call: Entry, detail: str) -> str:
+    """Return what identifies a call. `detail` is the id of a message, or the name of an event."""
+    return _hash(repr((call.type, call.name, detail)))
+
+
+def describe_start(gid: str, function: str, arguments: str) -> str:
+    """Return the `Entry.data` of a start: a hash of its arguments as they were written, and its function."""
+    return _hash(arguments.replace(f'"{gid}"', "")) + f" {function}"
+
+
+def data_of_start(function: Callable[..., Any], arguments: str) -> object:
+    """Return what counts of a start's arguments. A deploy may add parameters and fields with defaults."""
+    args, kwargs = canonical_arguments(function, arguments)
+    return [blank_credentials(function, args), kwargs]
+
+
+def digest_of(name: str, data: str) -> str:
+    """Return what stands for the id of a message that has none. Credentials do not count."""
+    return _hash(json.dumps([name, parse_without_credentials(data)], sort_keys=True))
+
+
+class ChildIds:
+    """The calls that the journal had at the claim, and which of them the replay has made."""
+
+    def __init__(self, recorded: Sequence[Entry], gid: str) -> None:
+        """`gid` is the id of the calling workflow."""
+        self._gid = gid
+        self._keys: set[str] = set()
+        self._made: set[str] = set()
+        self._compared: dict[str, Entry] = {}
+        """By key: the first entry of each call, unless an operator has accepted differences since."""
+        self._at: defaultdict[tuple[str, str, bool], dict[str, Entry]] = defaultdict(dict)
+        """By place and key: the calls that a new one could repeat."""
+        for entry in recorded:
+            if (entry.kind, entry.type) == ("retry", ACCEPT):
+                self._compared.clear()
+                self._at.clear()
+            elif key := _recorded_key(entry):
+                self._at[_place(entry)][key] = entry
+                if key not in self._keys:
+                    self._keys.add(key)
+                    self._compared[key] = entry
+
+    def check(self, call: Entry, key: str) -> Entry | None:
+        """Return the recorded call to compare it with, if any. Raises Halted if it may repeat another."""
+        self._made.add(key)
+        if key in self._keys:
+            return self._compared.pop(key, None)
+        place = _place(call)
+        self._at[place] = {each: entry for each, entry in self._at[place].items() if each not in self._made}
+        for recorded in self._at[place].values():
+            if call.kind != "call" or _function(recorded) == _function(call):
+                raise self._difference(recorded, call)
+        return None
+
+    def is_new(self, key: str) -> bool:
+        return key not in self._keys
+
+    def _difference(self, recorded: Entry, call: Entry) -> Halted:
+        text = _NEW_ID.format(
+            recorded=f"{_DONE[recorded.type]} the workflow {recorded.name}",
+            asked="with another id or name" if call.name == recorded.name else f"for {call.name}",
+            accept=tx_command("accept", self._gid, options="--reason TEXT"),
+        )
+        return Halted(f"{DIFFERS}: {text}")
+
+
+def _recorded_key(entry: Entry) -> str:
+    """Return the key of the call that an entry records; "" if it records none that has an effect."""
+    if entry.kind not in ("call", "child", "request") or entry.type not in _DONE or entry.undo:
+        return ""
+    if entry.type != "send":
+        return key_of(entry, "")
+    return entry.id.rpartition("@")[2][:8] if entry.kind == "call" else entry.data.partition(" ")[2]
+
+
+def _function(call: Entry) -> str:
+    return call.data.partition(" ")[2]
+
+
+def _place(call: Entry) -> tuple[str, str, bool]:
+    """The place of a call in a step is that step's id."""
+    return call.type, call.place or call.id, call.kind == "call"
+
+
+def _hash(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:8]

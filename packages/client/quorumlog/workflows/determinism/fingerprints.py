@@ -1,0 +1,202 @@
+"""What a journal stores of a step's inputs (`inputs.py`): hashes, salted with the workflow's id.
+
+One hash of all the data decides whether a replay gives the step the same. If it does not, further hashes say
+which values differ. A hash of its own would let a reader of the journal guess a short secret that is not
+named like one. So a value gets one only if it is a time, a float, a small number, or public anyway. All
+others share a hash, and if that differs, any of them may be the cause.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64encode
+from collections.abc import Container, Iterable, Iterator, Sequence
+from copy import copy
+from datetime import timedelta
+from functools import cached_property, lru_cache
+from hashlib import sha256
+from inspect import unwrap
+from types import CodeType
+from typing import Any, Final, NamedTuple
+
+from ..._protocol.entries import FINGERPRINT_START
+from ..introspection.shared_state import nonlocal_names, shared_among
+from ..migrations.digests import Digest
+from .inputs import Description, Input, Value, bound_inputs
+
+_HASH_CHARACTERS: Final = 8
+_TAG_CHARACTERS: Final = 4
+_NO_SECRET: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d|^[12]\d{9}(\d{3})*$|^-?\d{1,3}$")
+"""Times, also in Unix time, and small numbers."""
+_JSON_SCALAR: Final = re.compile(r'"((?:[^"\\]++|\\.)*+)"|(-?\d[\d.]*)')
+
+
+class Fingerprint(NamedTuple):
+    """The hashes of one step's inputs. Each is "" if there is nothing to hash."""
+
+    data: str
+    locations: str
+    scalars: str
+    """That of the inputs that are single values, if there are others too."""
+    private: str
+    """That of the values that have no hash of their own."""
+    values: str
+    """The hashes of the other values, joined."""
+    fields: str
+    """The tags of the inputs and of their fields, joined."""
+
+    @classmethod
+    @lru_cache(1_024)
+    def decode(cls, text: str) -> Fingerprint:
+        """Parse `Entry.sibling`, whose first part is a mark."""
+        return cls(*text.split(",")[1 : 1 + len(cls._fields)])
+
+    def encode(self, mark: str = FINGERPRINT_START) -> str:
+        return ",".join((mark, *self))
+
+    @property
+    def value_hashes(self) -> frozenset[str]:
+        return _split(self.values, _HASH_CHARACTERS)
+
+
+class JournalValues:
+    """The strings and numbers that a workflow's function has got from its journal so far."""
+
+    def __init__(self, gid: str, arguments: str) -> None:
+        self._all = [json.dumps(gid), arguments]
+        self._unread, self._texts = [*self._all], set[str]()
+
+    def add(self, data: str) -> None:
+        """Take a result or a message, as JSON."""
+        self._all.append(data)
+        self._unread.append(data)
+
+    def __contains__(self, text: object) -> bool:
+        return text in self.texts()
+
+    def texts(self) -> set[str]:
+        while self._unread:
+            self._texts.update(texts_in(self._unread.pop()))
+        return self._texts
+
+    def has_part(self, text: str) -> bool:
+        return any(text in data for data in self._all)
+
+
+class Inputs:
+    """The inputs of a step as the function asks for it. Compare them before it goes on, and changes them."""
+
+    def __init__(
+        self, journal: JournalValues, workflow: Any, digest: Digest, arguments: Sequence[Input]
+    ) -> None:
+        """`workflow` is the workflow's function, and `digest` has that of the step."""
+        self.journal, self.digest, self._workflow = journal, digest, workflow
+        self._names: dict[int, str] | None = None
+        self._restricted: dict[str, Inputs] = {}
+        bound = [*bound_inputs(digest.function)] if digest.function is not None else []
+        if bound and self._global_name(digest.function):
+            bound = [Input("function", "function", digest.function)]  # so only its name counts
+        self.given = [*bound, *arguments]
+        self.parts = Description(self.given, journal, self._global_name)
+
+    def like(self, fields: str) -> Inputs:
+        """Return these inputs without what a deploy has added since a step had these `fields`."""
+        known = _split(fields, _TAG_CHARACTERS)
+        if self.parts.fields <= known:
+            return self
+        if fields not in self._restricted:
+            other = self._restricted[fields] = copy(self)
+            other._restricted, other.parts = (
+                {},
+                Description(self.given, self.journal, self._global_name, known),
+            )
+            vars(other).pop("fingerprint", None)
+        return self._restricted[fields]
+
+    @property
+    def texts(self) -> list[str]:
+        return [each.text for each in (*self.parts.values, *self.parts.keys)]
+
+    def is_scalar(self, given: Input) -> bool:
+        """Return whether an input has no container in its data."""
+        return self.parts.data.get(given.key, "?")[-1] not in "]}>)"
+
+    def are_shared(self, inputs: Sequence[Input]) -> bool:
+        """Return whether all these are shared state. This is too slow to do for every step."""
+        if any(self.is_scalar(each) and each.holder is None for each in inputs):
+            return False
+        ids = {
+            id(each.value if each.holder is None or not self.is_scalar(each) else each.holder)
+            for each in inputs
+        }
+        return shared_among(ids, [self._workflow], [self.digest.function]) == ids
+
+    @cached_property
+    def fingerprint(self) -> Fingerprint:
+        parts = self.parts
+        data = self.hash(sorted(parts.data.items()))
+        scalars = sorted(item for item in parts.data.items() if item[1][-1] not in "]}>)")
+        private = [each.text for each in parts.values if self.is_private(each)]
+        values = {self.hash_of(each) for each in parts.values if not self.is_private(each)}
+        return Fingerprint(
+            data,
+            self.hash([("", data), *(("", each) for each in sorted(parts.locations))])
+            if parts.locations
+            else "",
+            self.hash(scalars) if len(scalars) < len(parts.data) else "",
+            self.hash_together(private),
+            "".join(sorted(values)),
+            "".join(sorted(parts.fields)),
+        )
+
+    def is_private(self, value: Value) -> bool:
+        """Return whether a value might be a secret."""
+        if value.kind is list or issubclass(value.kind, bytes | bytearray):
+            return True
+        if issubclass(value.kind, float | timedelta) or _NO_SECRET.search(value.text):
+            return False
+        code = getattr(unwrap(self._workflow), "__code__", None)
+        return value.text not in _literals(code) and value.text not in self.journal
+
+    def has_in_journal(self, hashes: Container[str]) -> bool:
+        """Return whether one of the hashes is that of a value in the journal."""
+        return any(self.hash([("", text)]) in hashes for text in self.journal.texts())
+
+    def hash_of(self, value: Value) -> str:
+        return self.hash([("", value.text)])
+
+    def hash_together(self, texts: Sequence[str]) -> str:
+        return self.hash([("", each) for each in sorted(texts)]) if texts else ""
+
+    def hash(self, items: Iterable[tuple[str, str]]) -> str:
+        digest = sha256(self.digest.salt.encode(errors="surrogatepass"))
+        for key, text in items:
+            digest.update(f"\0{key}\0{len(text)}\0{text}".encode(errors="surrogatepass"))
+        return b64encode(digest.digest()[:6]).decode()
+
+    def _global_name(self, value: object) -> str | None:
+        if self._names is None:
+            self._names = nonlocal_names(self._workflow, self.digest.function)
+        return self._names.get(id(value))
+
+
+def texts_in(data: str) -> Iterator[str]:
+    """Yield the strings and numbers in JSON."""
+    for text, number in _JSON_SCALAR.findall(data):
+        yield json.loads(f'"{text}"', strict=False) if "\\" in text else text or number
+
+
+@lru_cache(1_024)
+def _literals(code: CodeType | None) -> frozenset[str]:
+    """Return the strings and numbers that are written out in a function."""
+    pending: list[object] = [code]
+    for each in pending:
+        pending += each.co_consts if isinstance(each, CodeType) else ()
+        pending += each if isinstance(each, tuple | frozenset) else ()
+    return frozenset(str(each) for each in pending if isinstance(each, str | int))
+
+
+@lru_cache(1_024)
+def _split(joined: str, length: int) -> frozenset[str]:
+    return frozenset(joined[start : start + length] for start in range(0, len(joined), length))

@@ -1,0 +1,394 @@
+"""Takes apart the inputs of a step: its arguments, and whatever its function is bound to.
+
+    data        scalars, containers, dataclasses and models. Nothing is left out for its look or its size
+    locations   the hosts of URLs, and the names of global objects. They tell steps apart, but may change
+    hidden      credentials, clients and other objects. Nothing is stored of them
+
+A credential that the journal has anyway is data. Journals have hashes of the resulting text
+(`fingerprints.py`), so these rules must not change.
+
+No property is evaluated, since one may query a database. Each container is copied in one operation, since
+another thread may be changing it.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from base64 import b64encode
+from collections import deque
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import lru_cache, partial
+from hashlib import blake2s
+from inspect import unwrap
+from itertools import chain, compress, repeat
+from numbers import Number
+from operator import attrgetter, is_not, itemgetter, methodcaller
+from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
+from typing import Any, Final, Literal, NamedTuple
+
+from ..._protocol.redaction import is_credential_name
+from ...values import parameters_of
+from ..introspection.shared_state import package_of
+from ..serialization.fields import field_names, has_default
+
+VALUES_MAX: Final = 64
+"""How many values of a step are described one by one. Further containers count as one value each."""
+DEPTH_MAX: Final = 50
+"""An object that is nested more deeply is hidden."""
+REVISITS_MAX: Final = 20_000
+"""How often objects are described again because several others refer to them. A graph could take forever."""
+
+_BARE: Final = frozenset((int, float, bool, type(None)))
+_VALUE_PACKAGES: Final = frozenset(
+    ("datetime", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl", "zoneinfo")
+)
+"""The packages whose objects are values, for which `str` has no side effect."""
+_URL: Final = re.compile(r"([\w+.-]+://)(?:([^/?]*)@)?([^/?\s]*)([^?\s]*)\??(\S*)")
+_HOST: Final = re.compile(r"\0([\w+.-]+://[^/\0\s]*)")
+"""That of each URL in a column."""
+
+_is_credential = lru_cache(1_024)(is_credential_name)
+
+
+class Input(NamedTuple):
+    """An argument of a step, or a variable of its function."""
+
+    key: str
+    """Identifies it across deploys: the position of an argument, or else its name."""
+    name: str
+    value: Any
+    holder: object = None
+    """The cell of a closure that has the value, if any."""
+    is_location: bool = False
+    """Whether all of it only says where the step runs, as a database does."""
+
+
+class Value(NamedTuple):
+    """A single value in an input."""
+
+    text: str
+    kind: type
+    input: Input
+
+
+class Description:
+    """The parts of a step's inputs."""
+
+    def __init__(
+        self,
+        inputs: Sequence[Input],
+        journal: Container[str],
+        global_name: Callable[[object], str | None],
+        known_fields: Container[str] | None = None,
+    ) -> None:
+        """`journal` has the values that the journal has. With `known_fields`, an input whose tag is not among
+        them is left out, and so is such a field if it has its default: a deploy has added those."""
+        self.data: dict[str, str] = {}
+        """The text of each input, by its key."""
+        self.locations: list[str] = []
+        self.hidden: dict[str, list[Any]] = {}
+        """By the name of their input."""
+        self.values: list[Value] = []
+        self.keys: list[Value] = []
+        """The keys of dicts that are identifiers. They are in `data`, but not among the values."""
+        self.fields: set[str] = set()
+        """The tags of the inputs, and of the fields in them."""
+        self._journal, self._global_name, self._known_fields = journal, global_name, known_fields
+        self._outer: list[int] = []
+        self._seen: dict[int, object] = {}
+        self._revisits = 0
+        for self._input in inputs:
+            self._add(self._input)
+
+    def _add(self, given: Input) -> None:
+        if given.holder is not None and self._global_name(given.holder):
+            return  # the variable belongs to the program, like a global one
+        if self._known_fields is not None and tag(given.key) not in self._known_fields:
+            return
+        self.fields.add(tag(given.key))
+        count = len(self.values)
+        text = self._describe(given.value, given.key, _is_credential(given.name))
+        if given.is_location:
+            self.locations.append(text)
+            del self.values[count:]
+        else:
+            self.data[given.key] = text
+
+    def _describe(self, value: Any, path: str, is_secret: bool) -> str:
+        cls: type = type(value)
+        kind = _kind_of(cls)
+        if kind == "scalar":
+            return self._scalar(value, is_secret)
+        if kind == "enum":
+            return self._describe(value.value, path, is_secret)
+        if kind == "secret":
+            return self._describe(value.get_secret_value(), path, True)
+        if kind == "engine":
+            return "?"
+        if id(value) in self._outer:
+            return f"^{self._outer.index(id(value))}"
+        if kind != "constant" and (name := self._global_name(value)):
+            self.locations.append(name)
+            return "?"
+        if kind == "object" or len(self._outer) > DEPTH_MAX:
+            self._hide(value)
+            return "?"
+        self._revisits += id(value) in self._seen
+        if self._revisits > REVISITS_MAX and id(value) in self._seen:
+            return "^"
+        self._seen[id(value)] = value
+        self._outer.append(id(value))
+        text = self._parts(value, path, is_secret)
+        self._outer.pop()
+        return text
+
+    def _scalar(self, value: Any, is_secret: bool) -> str:
+        kind, text = type(value), _text_of(value)
+        if is_secret and text not in self._journal:
+            self._hide(text)
+            return "*"
+        if "://" in text and (url := _URL.fullmatch(text)):
+            text = self._url(*url.groups())
+        if value is not None and kind is not bool:
+            self.values.append(Value(text, kind, self._input))
+        return text if kind in _BARE else repr(text)
+
+    def _url(self, scheme: str, user: str | None, host: str, path: str, query: str) -> str:
+        """Return the part of a URL that is data."""
+        parameters = [each.partition("=") for each in query.split("&") if each]
+        self.locations.append(scheme + host)
+        if user:
+            self._hide(user)
+        shown = (
+            f"{name}={self._scalar(text, True) if _is_credential(name) else text}"
+            for name, _, text in parameters
+        )
+        return f"{path}?{'&'.join(shown)}" if parameters else path
+
+    def _hide(self, value: object) -> None:
+        self.hidden.setdefault(self._input.name, []).append(value)
+
+    def _parts(self, value: Any, path: str, is_secret: bool) -> str:
+        kind: type = type(value)
+        if _kind_of(kind) == "callable":
+            parts = [
+                self._named(each.key, each.value, path, is_secret, each.name) for each in bound_inputs(value)
+            ]
+            return f"{getattr(value, '__name__', '')}({','.join(parts)})"
+        if field_names(kind) or kind is SimpleNamespace:
+            fields = ((name, _field_of(value, name)) for name in self._names([value], path))
+            parts = [
+                self._named(repr(name), each, f"{path}.{name}", is_secret, name) for name, each in fields
+            ]
+            return _unordered(parts)
+        items = [*value.items()] if issubclass(kind, Mapping) else [*value]
+        if len(items) + len(self.values) > VALUES_MAX and len(items) > 2:
+            return self._bulk(kind, items, path, is_secret)
+        if issubclass(kind, Mapping):
+            with suppress(TypeError):  # the order decides which containers count as one value
+                items.sort(key=itemgetter(0))
+            return _unordered([self._item(key, each, path, is_secret) for key, each in items])
+        if len(items) == 2 and type(items[0]) is str and not issubclass(kind, set | frozenset):  # as a header
+            name = self._describe(items[0], path, is_secret)
+            return f"[{self._named(name, items[1], path, is_secret, items[0])}]"
+        parts = [self._describe(each, path, is_secret) for each in items]
+        return _unordered(parts) if issubclass(kind, set | frozenset) else f"[{','.join(parts)}]"
+
+    def _item(self, key: Any, value: Any, path: str, is_secret: bool) -> str:
+        if type(key) is str and key.isidentifier() and not is_secret:
+            self.keys.append(Value(key, str, self._input))
+            return self._named(repr(key), value, path, is_secret, key)
+        return self._named(self._describe(key, path, is_secret), value, path, is_secret, key)
+
+    def _named(self, label: str, value: Any, path: str, is_secret: bool, name: object) -> str:
+        is_secret = is_secret or (type(name) is str and _is_credential(name))
+        return f"{label}={self._describe(value, path, is_secret)}"
+
+    def _names(self, records: Sequence[Any], path: str) -> list[str]:
+        """Return the fields that count, of records of one class."""
+        cls: type = type(records[0])
+        names, declared = [], field_names(cls)
+        for name in sorted(declared or vars(records[0])):
+            field = tag(f"{path}.{name}")
+            is_added = self._known_fields is not None and field not in self._known_fields
+            if not (is_added and declared and all(has_default(each, name) for each in records)):
+                self.fields.add(field)
+                names.append(name)
+        return names
+
+    # --- large containers -----------------------------------------------------------------------------------
+
+    def _bulk(self, kind: type, items: list[Any], path: str, is_secret: bool) -> str:
+        """Describe a large container as a single value."""
+        count, keys, locations = len(self.values), len(self.keys), len(self.locations)
+        if issubclass(kind, set | frozenset):
+            text = _unordered([self._describe(each, path, is_secret) for each in items])
+        elif not issubclass(kind, Mapping):
+            text = self._column(items, path, is_secret)
+        elif {type(key) for key, _ in items} in ({str}, {int}):
+            items.sort(key=itemgetter(0))
+            names, values = zip(*items, strict=True)
+            if _has_credential(names):
+                text = _unordered([self._item(key, each, path, is_secret) for key, each in items])
+            else:
+                text = self._column(names, path, is_secret) + self._column(values, path, is_secret)
+        else:
+            text = _unordered([self._item(key, each, path, is_secret) for key, each in items])
+        self.locations[locations:] = sorted(self.locations[locations:])
+        self.values[count:], self.keys[keys:] = [Value(text, list, self._input)], []
+        return text
+
+    def _column(self, items: Sequence[Any], path: str, is_secret: bool) -> str:
+        """Describe a list. Whatever is uniform is read in C, which is far faster."""
+        kinds = {*map(type, items)}
+        if len(kinds) == 2 and type(None) in kinds:
+            present = [*map(is_not, items, repeat(None))]
+            return bytes(present).hex() + self._column([*compress(items, present)], path, is_secret)
+        is_uniform = len(kinds) == 1 and not is_secret and len(self._outer) <= DEPTH_MAX
+        text = self._uniform(items, path) if is_uniform else ""
+        return text or f"[{','.join([self._describe(each, path, is_secret) for each in items])}]"
+
+    def _uniform(self, items: Sequence[Any], path: str) -> str:
+        """Describe items of one class. Return "" if they must be described one by one."""
+        kind: type = type(items[0])
+        if kind is float:
+            return f"[{b64encode(struct.pack(f'<{len(items)}d', *items)).decode()}]"
+        if kind in _BARE:
+            with suppress(ValueError):  # an integer has too many digits
+                return repr([*items])
+        elif kind is str:
+            text = "\0".join(items)
+            if text.count("\0") != len(items) - 1 or ("://" in text and ("@" in text or "?" in text)):
+                return ""
+            if "://" in text:
+                parts = _HOST.split(f"\0{text}")
+                self.locations += parts[1::2]
+                text = "\0".join(parts[::2])
+            return f"[{len(items)} {text}]"
+        elif package_of(kind.__module__) in ("datetime", "decimal", "uuid"):
+            return f"[{','.join(map(_to_text(kind), items))}]"
+        elif kind is list and len({*map(id, items)}) == len(items):
+            if _has_credential([each[0] for each in items if len(each) == 2]):
+                return ""
+            self._outer.append(id(items))
+            text = repr([*map(len, items)]) + self._column([*chain.from_iterable(items)], path, False)
+            self._outer.pop()
+            return text
+        return self._by_columns(items, path)
+
+    def _by_columns(self, rows: Sequence[Any], path: str) -> str:
+        """Describe distinct rows of one class. Return "" if they do not have the same columns."""
+        first, columns = rows[0], list[tuple[str, str, Callable[[Any], Any]]]()
+        kind: type = type(first)
+        if field_names(kind):
+            columns = [(name, f"{path}.{name}", attrgetter(name)) for name in self._names(rows, path)]
+        elif kind in (dict, tuple) and {*map(len, rows)} == {len(first)}:
+            if kind is dict and {*map(type, first)} == {str}:
+                columns = [(name, path, itemgetter(name)) for name in sorted(first)]
+            elif kind is not dict and not (len(first) == 2 and _has_credential([r[0] for r in rows])):
+                columns = [("", path, itemgetter(index)) for index in range(len(first))]
+        if not 0 < len(columns) <= len(rows) or len({*map(id, rows)}) < len(rows):
+            return ""
+        try:
+            contents = [[*map(read, rows)] for _, _, read in columns]
+        except (KeyError, AttributeError):
+            return ""
+        self._outer.append(id(rows))
+        parts = [
+            f"{name!r}={self._column(items, path, _is_credential(name))}"
+            for (name, path, _), items in zip(columns, contents, strict=True)
+        ]
+        self._outer.pop()
+        return f"<{','.join(parts)}>"
+
+
+def named_arguments(
+    function: Any, arguments: Sequence[Any], skipped: int = 0, prefix: str = ""
+) -> list[Input]:
+    """Return the arguments of a call. `skipped` parameters come before them, such as a cursor."""
+    if not arguments:
+        return []
+    parameters = parameters_of(function)
+    names = chain(parameters.positional[skipped:], repeat(parameters.more_positional))
+    return [Input(f"{prefix}{index}", next(names), value) for index, value in enumerate(arguments)]
+
+
+def bound_inputs(function: Any) -> Iterator[Input]:
+    """Yield what a callable is bound to."""
+    kind = type(function)
+    if kind is partial:
+        yield from bound_inputs(function.func)
+        yield from named_arguments(function.func, function.args, prefix="partial ")
+        yield from (Input(name, name, value) for name, value in function.keywords.items())
+    elif kind is not FunctionType:
+        yield Input("self", "self", getattr(function, "__self__", function))
+    elif hasattr(function, "__wrapped__"):
+        yield from bound_inputs(unwrap(function))
+    elif "<locals>" in function.__qualname__:
+        code, defaults = function.__code__, function.__defaults__ or ()
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # it has no value yet
+                yield Input(name, name, cell.cell_contents, cell)
+        named = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)
+        for name, value in (*named, *(function.__kwdefaults__ or {}).items()):  # as in `lambda x=x: ...`
+            yield Input(name, name, value)
+
+
+@lru_cache(4_096)
+def tag(name: str) -> str:
+    """Return four characters that stand for an input or a field in a journal."""
+    return b64encode(blake2s(name.encode(errors="replace"), digest_size=3).digest()).decode()
+
+
+@lru_cache(1_024)
+def _kind_of(
+    kind: type,
+) -> Literal["scalar", "enum", "secret", "constant", "data", "callable", "engine", "object"]:
+    """A constant is a container that cannot change, and so is data even if it is a global object."""
+    package, has_fields = package_of(kind.__module__), bool(field_names(kind))
+    if issubclass(kind, Enum):
+        return "enum"
+    if hasattr(kind, "get_secret_value"):
+        return "secret"
+    if issubclass(kind, tuple | frozenset):
+        return "constant"
+    if has_fields or issubclass(kind, list | dict | set | deque | MappingProxyType | SimpleNamespace):
+        return "data"
+    if kind in _BARE or issubclass(kind, str | bytes | bytearray | Number | range | type):
+        return "scalar"
+    if package in _VALUE_PACKAGES or hasattr(kind, "SerializeToString"):
+        return "scalar"
+    if kind in (FunctionType, MethodType, partial):
+        return "callable"
+    return "engine" if package == "quorumlog" else "object"
+
+
+def _text_of(value: Any) -> str:
+    kind = type(value)
+    if kind is str:
+        return value  # type: ignore[no-any-return]
+    if issubclass(kind, bytes | bytearray):
+        return value.decode("latin-1")  # type: ignore[no-any-return]
+    if issubclass(kind, type):
+        return value.__name__  # type: ignore[no-any-return]
+    return hex(value) if issubclass(kind, int) and value.bit_length() > 1_000 else _to_text(kind)(value)
+
+
+def _to_text(kind: type) -> Callable[[Any], str]:
+    return methodcaller("isoformat") if hasattr(kind, "isoformat") else str
+
+
+def _field_of(record: Any, name: str) -> Any:
+    own = getattr(record, "__dict__", None)
+    return own.get(name) if own else getattr(record, name, None)
+
+
+def _has_credential(names: Sequence[Any]) -> bool:
+    return is_credential_name(" ".join({each for each in names if type(each) is str}))
+
+
+def _unordered(parts: list[str]) -> str:
+    return f"{{{','.join(sorted(parts))}}}"

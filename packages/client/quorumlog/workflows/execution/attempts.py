@@ -1,0 +1,337 @@
+"""Executes one step or compensation, and retries it as its policy allows."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from ..._protocol.entries import Entry
+from ..._protocol.hints import tx_command
+from ..._protocol.redaction import redact
+from ..._protocol.refusals import Refusal
+from ...databases import WrongUse
+from ...errors import Refused, RolledBack, Stopped, UnclearAnswer
+from ...tracing import has_tracer, span
+from ...values import NotStorable
+from ..determinism.unusable_results import LOST
+from ..introspection.tasks import start_task
+from ..options import SECONDS_MAX
+from ..replay.identity import is_call_of_workflow
+from ..replay.outcomes import stopped_fields
+from ..replay.scopes import Operation, Work
+from ..runtime.context import CALLER
+from ..serialization.refusals import encode_class, failure_fields, text_of
+from ..signals import Gone, Halted, Held, ResultLost
+from .failures import FailureReports, failure_entry
+from .restores import check_refusal
+from .timeouts import Timeout
+
+if TYPE_CHECKING:
+    from .execution import Execution
+
+Result = TypeVar("Result")
+
+OVERDUE_MAX: Final = 10
+"""Attempts of one step that have timed out, and are still running in threads. The next waits for one."""
+_TRACED: Final = ("step", "transaction", "post")
+"""The others, such as `run.now`, execute no code of the user."""
+_ID_REUSED: Final = (
+    "its id was used before by a workflow with other arguments, so the {step} in step {id} was not executed."
+    " The earlier work stands, unless it was undone. Check this workflow's steps, and run `{stop}`, or"
+    " `tx rollback` to compensate them"
+)
+
+logger = logging.getLogger("quorumlog.workflows")
+
+
+class Attempts:
+    """The task that executes a step. Its result is the entry to append, or None if it was stopped first."""
+
+    def __init__(
+        self, execution: Execution, operation: Operation, undo: Work | None = None, *, is_late: bool = False
+    ) -> None:
+        """With `undo`, it executes that as the step's compensation. With `is_late`, it makes one attempt
+        during the rollback, which is not recorded."""
+        work = undo or operation.work
+        assert work is not None
+        self.execution = execution
+        self.operation = operation
+        self.is_undo = undo is not None
+        self.is_late = is_late
+        self.awaited_children = 0
+        self.only_waits = work.only_waits
+        self.timeout: Timeout | None = None
+        """That of the current attempt."""
+        self.completion: Entry | None = None
+        """The outcome that an operator has given. It counts unless an attempt succeeds or refuses."""
+        self._overdue: set[asyncio.Task[Any]] = set()
+        self._work = work
+        self._name = operation.entry.undo if undo else operation.entry.name
+        self._failures = 0
+        self._sent: Counter[str] | None = None
+        self.has_sent_before = False
+        """Whether an earlier attempt has sent an event or a message."""
+        self._reports: FailureReports | None = None
+        self._is_stopped = self._is_interrupted = False
+        self._backoff: asyncio.Event | None = None
+        context = operation.context or Context()
+        self.task = start_task(self._run(), context.copy())
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the user's code is running, and does more than wait for a child workflow."""
+        return not (self.only_waits or self._backoff or self.awaited_children)
+
+    @property
+    def is_only_a_call(self) -> bool:
+        """Whether the step does nothing but call a workflow, as `child.run` does, and without a limit."""
+        is_plain = self._work.timeout_s is None and self._work.retry.attempts is None
+        return is_plain and not self.is_undo and is_call_of_workflow(self.operation.entry)
+
+    @property
+    def only_awaits_child(self) -> bool:
+        """Whether it is such a step, and waits now. It can then be repeated at no cost."""
+        return self.awaited_children > 0 and self.is_only_a_call
+
+    @property
+    def can_call(self) -> bool:
+        return not self.task.done()
+
+    @property
+    def outcome(self) -> Entry | None:
+        """Once the task has ended without an error: the entry to append, if there is one."""
+        own = None if self.task.cancelled() else self.task.result()
+        entry = own if own and own.kind != "failed" else self.completion or own
+        return entry and self.execution.withheld.to_store(entry)
+
+    def stop(self, *, interrupt: bool = False) -> None:
+        """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
+        self._is_stopped = True
+        if self._reports is not None:  # a worker that shuts down does not wait for a step in its backoff
+            self._reports.flush()
+        if (interrupt or self.only_waits or self._backoff) and not self._is_interrupted:
+            self._is_interrupted = True
+            self.task.cancel()
+
+    def complete(self, result: str) -> None:
+        """Begin no further attempt, since an operator has done the work. `result` is JSON."""
+        fields = {} if self.is_undo else {"kind": "done", "data": result}
+        self.completion = self._outcome(self.execution.world.unix_ms(), 0, fields)
+        self.stop()
+
+    def retry_now(self) -> None:
+        self._failures = 0
+        if self._backoff is not None:
+            self._backoff.set()
+
+    def count_in_attempt(self, message: str) -> int:
+        """Return how often the current attempt has sent a message, this time included."""
+        self._sent = self._sent or Counter()
+        self._sent[message] += 1
+        return self._sent[message]
+
+    def note_child(self, gid: str) -> Entry:
+        """Implements `callers.Caller`."""
+        step = self.operation.entry
+        return Entry("child", step.id, name=gid, seen=step.seen, patches=step.patches)
+
+    async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
+        """Implements `callers.Caller`."""
+        self.awaited_children += 1
+        is_unwanted = self.execution.replay.rollback is not None or self.execution.is_draining
+        if is_unwanted and not self.is_undo:
+            self.stop(interrupt=True)
+        self.execution.progressed()
+        try:
+            return await waiting
+        finally:
+            self.awaited_children -= 1
+
+    async def _run(self) -> Entry | None:
+        CALLER.set(self)
+        try:
+            return await (self._attempt_late() if self.is_late else self._retry())
+        finally:
+            CALLER.set(None)  # this object and its task would keep each other in memory
+            if self._reports is not None:
+                self._reports.close()
+
+    async def _attempt_late(self) -> Entry | None:
+        with suppress(Exception, Gone):  # the step's outcome then stays unknown
+            return self._outcome(0, 1, await self._attempt(1, is_unsure=True))
+        return None
+
+    async def _retry(self) -> Entry | None:
+        operation, world, limit = self.operation, self.execution.world, self._work.retry.attempts
+        attempts = operation.attempts if limit else 0
+        is_resumed = operation.id in self.execution.replay.recorded
+        if limit and attempts >= limit:
+            lost = RuntimeError("its worker stopped during the last attempt")
+            return self._outcome(world.unix_ms(), attempts, failure_fields(lost))
+        while not self._is_stopped:
+            attempts, began = attempts + 1, world.unix_ms()
+            try:
+                if limit and (attempts > 1 or is_resumed):  # the entry `begun` stands for the first
+                    await self.execution.record_attempt(operation, attempts)
+                    if self._is_stopped:
+                        raise Gone
+                is_unsure, operation.may_have_run = operation.may_have_run, True
+                return self._outcome(began, attempts, await self._attempt(attempts, is_unsure=is_unsure))
+            except Gone:  # it has not run: the claim is over, or the worker is shutting down
+                if limit:
+                    self.execution.withdraw_attempt(operation, attempts)
+                break
+            except Halted as error:
+                if isinstance(error, ResultLost):
+                    self.execution.append(Entry("attempt", operation.id, attempts=attempts, error=LOST))
+                # An operator can complete only a step or a compensation that the history has.
+                if isinstance(error, ResultLost) or self.is_undo:
+                    self._report(error, began, None)
+                raise
+            except Exception as error:
+                is_retried = attempts != limit and not self._is_stopped
+                backoff_s = self._work.retry.backoff_s(self._failures) if is_retried else None
+                self._report(error, began, backoff_s)
+                if attempts == limit or not self._is_stopped:
+                    self._note_failure(error)
+                if attempts == limit:
+                    return self._outcome(began, attempts, failure_fields(error))
+                if backoff_s is not None:
+                    await self._back_off(backoff_s)
+        return None
+
+    def _outcome(self, began: int, attempts: int, fields: dict[str, Any]) -> Entry:
+        entry = (
+            Entry("undone", self.operation.id, "undo", self._name) if self.is_undo else self.operation.entry
+        )
+        return entry._replace(began=began, ended=self.execution.world.unix_ms(), attempts=attempts, **fields)
+
+    async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
+        """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
+        step, self._sent = f"{self.operation.entry.type} {self._name}", None
+        self.has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
+        try:
+            with self._span(number) if has_tracer() else nullcontext():
+                result = await self.execution.redelivery.attempt(
+                    self.operation, self._call, is_undo=self.is_undo
+                )
+        except (Refused, RolledBack) as error:
+            if self.is_undo:
+                raise
+            if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
+                return stopped_fields(error)
+            refusal = Refusal.parse(str(error))
+            if refusal.is_reuse(self.execution.payload_digest):
+                # A rollback could undo the first use's work, through steps that took this for a duplicate.
+                stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
+                raise Held(_ID_REUSED.format(step=redact(step), id=self.operation.id, stop=stop)) from None
+            check_refusal(self.execution, self.operation.entry, refusal)
+            is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
+            is_unsure = (is_unsure and not is_child) or self._is_interrupted
+            undo = self.operation.entry.undo if is_unsure else ""
+            return {
+                "kind": "refused",
+                "data": text_of(error),
+                "error": encode_class(error),
+                "unsure": int(is_unsure),
+                "undo": undo,
+                "may_be_committed": int(isinstance(error, RolledBack) and error.may_be_committed),
+            }
+        except (NotStorable, WrongUse) as error:  # of a transaction, which was rolled back
+            raise Halted(f"{step} in step {self.operation.id}: {error}") from error
+        if self.is_undo:
+            return {}
+        if isinstance(result, Entry):  # the outcome of a call of another workflow
+            return {name: getattr(result, name) for name in ("kind", "data", "error", "may_be_committed")}
+        try:
+            return {
+                "kind": "done",
+                "data": self.execution.encode(result, f"the result of {step}", self._work.returns),
+            }
+        except Halted as error:
+            raise ResultLost(
+                f"{error}. Step {self.operation.id} was executed, and a retry executes it again: fix the"
+                f" code, then run `{tx_command('retry', self.execution.gid)}` if that does no harm, or"
+                " `tx rollback`"
+            ) from None
+
+    def _span(self, number: int) -> AbstractContextManager[None]:
+        """Return the span of an attempt. A replay makes no attempts, and so has no spans."""
+        entry, execution = self.operation.entry, self.execution
+        if entry.type not in _TRACED:
+            return nullcontext()
+        attributes = {
+            "quorumlog.workflow.id": execution.gid,
+            "quorumlog.workflow.function": execution.claimed["function"],
+            "quorumlog.step.id": entry.id,
+            "quorumlog.step.attempt": number,
+        }
+        return span(f"{'undo' if self.is_undo else entry.type} {redact(self._name)}", attributes)
+
+    def _call(self) -> Awaitable[Any]:
+        attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))
+        if self._work.timeout_s is None:
+            return attempt
+        self.timeout = Timeout(self._work.timeout_s)
+        return self.timeout.run(attempt, self._note_overdue)
+
+    def _note_overdue(self, task: asyncio.Task[Any]) -> None:
+        self._overdue.add(task)
+        task.add_done_callback(self._overdue.discard)
+        self.execution.note_overdue(task, self._name)
+
+    def _report(self, error: Exception, began: int, backoff_s: float | None) -> None:
+        step, ended = self.operation.entry, self.execution.world.unix_ms()
+        self._reports = self._reports or FailureReports(self.execution.journal)
+        self._reports.add(
+            failure_entry(error)._replace(
+                id=step.id,
+                type="undo" if self.is_undo else step.type,
+                name=self._name,
+                began=began,
+                ended=ended,
+                deadline=0 if backoff_s is None else ended + round(1000 * min(backoff_s, SECONDS_MAX)),
+            )
+        )
+
+    def _note_failure(self, error: Exception) -> None:
+        """Log a failed attempt, and flag the workflow after too many, or after an unclear answer."""
+        self._failures += 1
+        call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
+        text = f"{type(error).__name__}: {redact(text_of(error))}"
+        gid = self.execution.gid
+        logger.warning(
+            "workflow %s: %s, has failed %d times: %s", gid, call, self._failures, text, exc_info=error
+        )
+        if self._failures == self.execution.attempts_max or isinstance(error, UnclearAnswer):
+            last = type(error).__name__ if self.execution.hides_values else text
+            attention = f"{call}: {self._failures} failures in a row, the last one: {last}"
+            self.execution.health.flag(self.operation.id, attention)
+
+    async def _back_off(self, backoff_s: float) -> None:
+        self._backoff = asyncio.Event()
+        self.execution.progressed()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(backoff_s):
+                    await self._backoff.wait()
+            if len(self._overdue) >= OVERDUE_MAX:
+                await asyncio.wait(self._overdue, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._backoff = None
+
+
+async def uncancelled(function: Callable[[], Awaitable[Result]]) -> Result:
+    """Await user code. A cancellation that is not this task's own becomes a RuntimeError."""
+    try:
+        return await function()
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        raise RuntimeError("what it awaited was cancelled") from error

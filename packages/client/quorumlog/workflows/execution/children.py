@@ -1,0 +1,164 @@
+"""What one execution knows about the workflows that it has called, and how it records those calls.
+
+`child_calls.py` makes the calls. docs/reference/workflow-api.md says what becomes of a child when its
+parent ends.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from ..._protocol.entries import Entry
+
+if TYPE_CHECKING:
+    from ..journal.journal import Ended
+    from .execution import Execution
+
+REQUESTS_MAX: Final = 10_000
+"""The entries of the kind `request` in one journal. Further requests are sent without one."""
+
+logger = logging.getLogger("quorumlog.workflows")
+
+
+class Children:
+    def __init__(self, execution: Execution) -> None:
+        self.ids: dict[str, bool] = {}
+        """The workflows that a rollback cancels, and whether the journal has each yet."""
+        self.started: set[str] = set()
+        """The workflows that it has started without waiting. Each becomes a child once it is awaited."""
+        self.handed_on: set[str] = set()
+        """The children whose outcome an earlier round of `continue_as_new` has not received."""
+        self.awaited: Counter[str] = Counter()
+        """The workflows that it is waiting for, also in steps. "" is one of another cluster, or a backoff."""
+        self.cancelled: list[Ended] = []
+        """How the workflows have ended that its compensations have cancelled."""
+        self.unrecorded: set[str] = set()
+        """The workflows that the function has started, run or told something without an entry in the journal,
+        as it does after a cancel."""
+        self._execution = execution
+        self._by_step: defaultdict[str, set[str]] = defaultdict(set)
+        self._steps: dict[str, list[str]] = {}
+        """For each child: the steps that wait for it."""
+        self._requests: dict[tuple[str, ...], Entry] = {}
+        self._unstored: set[tuple[str, ...]] = set()
+        self._announced: dict[str, str] = {}
+        """What the coordinator is told: for each awaited workflow, the step that ends with it, or ""."""
+
+    def receive(self, entries: Iterable[Entry]) -> None:
+        """Take entries as they arrive, before they are handed to the function."""
+        for entry in entries:
+            if entry.kind == "child":
+                self.ids[entry.name] = True
+                self._link(entry)
+            elif entry.kind == "request" and not entry.id:
+                self.handed_on.add(entry.name)
+            elif entry.kind == "request":
+                self._requests[_key(entry)] = entry
+                self._unstored.discard(_key(entry))
+            if entry.kind in ("request", "call") and entry.type == "start":
+                self.started.add(entry.name)
+
+    def _link(self, child: Entry) -> None:
+        if child.name not in self._by_step[child.id]:
+            self._by_step[child.id].add(child.name)
+            self._steps.setdefault(child.name, []).append(child.id)
+
+    def of_step(self, step_id: str) -> set[str]:
+        return self._by_step.get(step_id, set())
+
+    async def record(self, entry: Entry) -> None:
+        """Store the entry `child`, before that workflow is created or adopted. Raises Gone."""
+        execution, gid = self._execution, entry.name
+        execution.replay.children_ahead.pop(gid, None)
+        if gid not in self.ids:
+            self.ids[gid] = False
+            execution.journal.append(entry)
+        elif entry.type == "run" and self._has_outcome(gid):
+            logger.warning(
+                "workflow %s runs the child %s again, and gets its earlier result", execution.gid, gid
+            )
+        self._link(entry)
+        await execution.until(lambda: self.ids[gid], unless_halted=False)
+
+    async def record_request(self, entry: Entry) -> str:
+        """Store the entry `request`, before a step sends that request. Raises Gone.
+
+        Returns a random text that is the same in all attempts of the step; "" if nothing can be stored.
+        The stored entry has it in front of its own `data`.
+        """
+        key = _key(entry)
+        if key not in self._requests:
+            if len(self._requests) >= REQUESTS_MAX:
+                return ""
+            self._requests[key] = entry._replace(data=f"{secrets.token_hex(8)} {entry.data}".strip())
+            self._unstored.add(key)
+            self._execution.journal.append(self._requests[key])
+        await self._execution.until(lambda: key not in self._unstored, unless_halted=False)
+        return self._requests[key].data
+
+    def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
+        """Return whether any attempt of a step, or of its compensation, has sent an event or a message."""
+        return (step.id, step.undo if is_undo else "", "send", "") in self._requests
+
+    def has_run_any(self, step: Entry) -> bool:
+        """Return whether a step may have asked for a workflow to be run, in this cluster or in another."""
+        return bool(self.of_step(step.id)) or (step.id, "", "run", "") in self._requests
+
+    def may_be_committed(self, ends: Mapping[str, Ended], undone: Container[str]) -> bool:
+        """Return whether work of another workflow may outlast the rollback.
+
+        `ends` says how each child has ended, and `undone` has the steps that were compensated.
+        """
+
+        def stands(gid: str, ended: Ended) -> bool:
+            if ended.is_missing and not self._has_outcome(gid):  # it was never created
+                return False
+            is_compensated = ended.succeeded and any(step in undone for step in self._steps.get(gid, ()))
+            return ended.may_be_committed is not False and not is_compensated
+
+        return (
+            any(stands(*each) for each in ends.items())
+            or any(ended.may_be_committed is not False for ended in self.cancelled)
+            or any(gid not in ends for gid in self.unrecorded)
+        )
+
+    def to_hand_on(self) -> Iterator[Entry]:
+        """Yield the entries with which the next round of `continue_as_new` may still await these children."""
+        for gid in [*self.ids, *self.handed_on - self.ids.keys()][:REQUESTS_MAX]:
+            if not self._has_outcome(gid):
+                yield Entry("request", type="run", name=gid)
+
+    def _has_outcome(self, gid: str) -> bool:
+        outcomes = self._execution.replay.outcomes
+        return any(
+            step in outcomes and outcomes[step][1].kind != "failed" for step in self._steps.get(gid, ())
+        )
+
+    @contextmanager
+    def awaiting(self, gid: str) -> Iterator[None]:
+        self.awaited[gid] += 1
+        try:
+            yield
+        finally:
+            self.awaited[gid] -= 1
+            if not self.awaited[gid]:
+                del self.awaited[gid]
+                # After a shutdown, the coordinator must still record the end for the next worker.
+                if not self._execution.is_leaving and self._announced.pop(gid, None) is not None:
+                    self._execution.journal.set_awaited(self._announced, is_urgent=False)
+
+    def announce(self, gid: str, step_id: str) -> None:
+        """Tell the coordinator of a wait. It looks for deadlocks, and can end the step, if one is given."""
+        if gid not in self._announced or (step_id and not self._announced[gid]):
+            self._announced[gid] = step_id
+            self._execution.journal.set_awaited(self._announced, is_urgent=True)
+
+
+def _key(request: Entry) -> tuple[str, ...]:
+    """A step records each workflow that it starts, but only the first that it signals or cancels."""
+    return request.id, request.undo, request.type, request.name if request.type == "start" else ""

@@ -1,0 +1,71 @@
+"""What operators have asked of a workflow, as its journal says: to complete steps, and to rewind it.
+
+design/workflows.md has the design. `Execution` carries the requests out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from ..._protocol.entries import OUTCOME_KINDS, Entry
+from ..._protocol.rewinds import split_void
+from ..replay.identity import is_same_step
+
+
+class Actions:
+    """It learns of entries as they arrive, before they are handed to the function, which never sees these."""
+
+    def __init__(self) -> None:
+        self.rewind: Entry | None = None
+        """The request for a rewind that has not ended."""
+        self.completions: dict[tuple[str, str], Entry] = {}
+        """The latest request for each step id and operation."""
+        self.late_children: set[str] = set()
+        """The workflows that the function came to after that request. They must not be called."""
+        self._earlier_runs: dict[str, list[Entry]] = {}
+        """For each step id: the last entry of each run that a rewind has made void."""
+
+    def open(self, journal: Sequence[Entry]) -> list[Entry]:
+        """Read a whole journal. Return it with its void entries blanked, so that positions stay."""
+        entries, by_rewind = split_void(journal)
+        for void in by_rewind:
+            runs = {entry.id: entry for entry in void if entry.kind == "begun" or entry.kind in OUTCOME_KINDS}
+            for entry in runs.values():
+                self._earlier_runs.setdefault(entry.id, []).append(entry)
+        self.receive(entries)
+        return entries
+
+    def receive(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            match entry.kind:
+                case "complete":
+                    self.completions[entry.id, entry.type] = entry
+                case "rewind":
+                    self.rewind = entry
+                case "child" | "call" | "request" if self.rewind is not None:
+                    self.late_children.add(entry.name)
+                case "rewound":
+                    self.rewind = None
+                    self.late_children.clear()
+
+    def reruns(self, step_id: str) -> int:
+        """Return how many runs of a step were made void."""
+        return len(self._earlier_runs.get(step_id, ()))
+
+    def branch_id(self, step: Entry) -> str:
+        """Return the id by which a barrier knows this run of a step.
+
+        Each run has its own, unless the one before may still take effect. Then at most one of the two does.
+        """
+        runs = self._earlier_runs.get(step.id)
+        if runs is None:
+            return step.id
+        number = len(runs)
+        while number and _may_still_take_effect(runs[number - 1]) and is_same_step(runs[number - 1], step):
+            number -= 1
+        return f"{step.id}-r{number}" if number else step.id
+
+
+def _may_still_take_effect(last: Entry) -> bool:
+    """Return whether a run has an unknown outcome, and no compensation that has blocked its late attempts."""
+    return last.kind in ("begun", "failed") and not last.undo

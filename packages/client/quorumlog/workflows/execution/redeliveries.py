@@ -1,0 +1,104 @@
+"""Keeps a workflow from mixing its work with that of an earlier one with the same id (ADR 0048).
+
+Once a barrier has reported an attempt with the same fingerprint and other arguments, steps are only looked
+up. Their outcomes record that attempt's digest. After a crash before that, the barrier reports it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final
+
+from ..._protocol import payload_digests, starts
+from ..._protocol.entries import Entry
+from ..._protocol.hints import tx_command
+from ..._protocol.redaction import redact
+from ..._protocol.redeliveries import ACTION_DONE, RESTORED_PARAMETER
+from ..._protocol.refusals import ID_REUSED, Refusal
+from ..._protocol.state import ROLLBACK
+from ...errors import Refused
+from ..replay.scopes import Operation
+from ..signals import Held
+from .restores import held_rollback
+
+_WITH_BARRIER: Final = ("transaction", "post")
+_WITHOUT_BARRIER: Final = ("step", "start", "run", "send")
+"""The types of steps and calls that may have an effect, and cannot be looked up."""
+
+
+class Redelivery:
+    """What one execution knows of an earlier use of its workflow's id."""
+
+    def __init__(self, gid: str, claimed: Mapping[str, Any]) -> None:
+        self._gid = gid
+        self._claimed = claimed
+        self.earlier_digest = ""
+        """That of an attempt with other arguments whose work stands; "" if none is known."""
+        self._has_own_work = False
+        self._is_released = False
+
+    def receive(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            if entry.kind == "done":
+                self.earlier_digest = self.earlier_digest or entry.earlier_digest
+                self._has_own_work |= _is_own_work(entry)
+            elif entry.kind == "retry" and entry.type == ROLLBACK:
+                self._is_released = True
+
+    def parameters(self, step: Operation | None, op: str) -> dict[str, str]:
+        """Return the query parameters by which a barrier tells this use of the id from others."""
+        if step and step.entry.earlier_digest and op == "action":
+            return {payload_digests.PARAMETER: step.entry.earlier_digest, ACTION_DONE: "1"}
+        claimed = self._claimed
+        found = {name: str(claimed[key]) for key, name in starts.FOR_BARRIERS.items() if claimed.get(key)}
+        if self._is_released and op == "compensate":
+            found.pop(RESTORED_PARAMETER, None)
+        return found
+
+    async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
+        """Make one attempt of a step or its compensation, unless that would mix two uses. Raises Held."""
+        earlier = self.earlier_digest
+        if earlier and step.entry.type in _WITHOUT_BARRIER:
+            raise self.held(f"{_named(step)} has no barrier to ask, and was not executed")
+        if earlier and not is_undo:
+            step.entry = step.entry._replace(earlier_digest=earlier)
+        try:
+            result = await call()
+        except Refused as error:
+            if step.entry.type not in _WITH_BARRIER:
+                raise
+            refusal, digest = Refusal.parse(str(error)), self._claimed.get(payload_digests.FIELD, "")
+            if is_undo and refusal.is_before_restore:
+                raise held_rollback(self._gid, f"It waits to compensate step {step.id}") from None
+            if is_undo and refusal.is_reuse(digest):
+                raise self.held(f"{_named(step)} was not compensated") from None
+            if refusal.is_reuse(earlier):
+                raise self.held(f"{_named(step)} may have run with the new arguments") from None
+            if earlier and refusal.has_no_record:
+                raise self.held(f"{_named(step)} was not done by that attempt") from None
+            if earlier or not (reported := refusal.earlier_digest(digest)):
+                raise
+            self.earlier_digest = self.earlier_digest or reported
+            return await self.attempt(step, call, is_undo=is_undo)
+        if not is_undo:
+            self._has_own_work |= _is_own_work(step.entry)
+            if self._has_own_work and self.earlier_digest:
+                raise self.held("some steps may have run with the new arguments")
+        return result
+
+    def held(self, finding: str) -> Held:
+        stop = tx_command("stop", self._gid, options="--reason TEXT")
+        return Held(
+            f"its {ID_REUSED} by an attempt with other arguments, whose work stands: {finding}. Finish or"
+            f" undo that attempt by hand, and run `{stop}`"
+        )
+
+
+def _is_own_work(step: Entry) -> bool:
+    """Return whether a step that has succeeded is known to write, and was not just looked up."""
+    writes = step.type == "transaction" or step.has_barrier or step.undo
+    return bool(writes) and not step.earlier_digest
+
+
+def _named(step: Operation) -> str:
+    return f"step {step.id}, {redact(step.entry.name)},"

@@ -1,0 +1,118 @@
+"""Checks a workflow that was restored from a backup against its barriers, and holds its rollback.
+
+The services' databases were not restored with the cluster, so their barriers know whether a recorded step
+still stands. Nothing knows which messages, cancels and points of no return came after the backup.
+`_protocol/holds.py` has the states.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Container
+from contextvars import Context
+from itertools import count
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+
+from ..._protocol.backoff import backoff_s
+from ..._protocol.entries import Entry
+from ..._protocol.hints import tx_command
+from ..._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
+from ..._protocol.redaction import redact
+from ..._protocol.refusals import Refusal
+from ..._protocol.state import ROLLBACK
+from ...errors import Refused
+from ..introspection.tasks import start_task
+from ..signals import Held
+
+if TYPE_CHECKING:
+    from .execution import Execution
+
+_State: TypeAlias = Literal["done", "undone", "missing"]
+
+LOOKUP_TIMEOUT_S: Final = 30.0
+_FINDINGS: Final = {
+    "done": "was undone, but its database has lost that",
+    "undone": "was undone after the backup",
+    "missing": "was done, but its database has no record of that",
+}
+
+
+async def check_barriers(execution: Execution, undone: Container[str]) -> None:
+    """Ask the barrier of each recorded step that has succeeded. This has no effect. Raises Held."""
+    replay, unchecked = execution.replay, None
+    for operation in [*replay.operations.values()]:
+        step = operation.twin or replay.outcomes.get(operation.id, (0, operation.entry))[1]
+        look_up = operation.work.look_up if operation.work else None
+        if look_up is None or step.kind != "done" or (step.id, "action") in execution.actions.completions:
+            continue
+        if step.type == "post" and not step.has_barrier:  # asking it could repeat the effect
+            unchecked = unchecked or (step if step.undo else None)
+            continue
+        state = await start_task(_ask(execution, step, look_up), (operation.context or Context()).copy())
+        if step.id in undone:
+            is_wrong = state == "done" and (step.id, "compensate") not in execution.actions.completions
+        else:
+            is_wrong = state == "missing" or (state == "undone" and not replay.has_rollback)
+        if is_wrong:
+            raise _contradiction(execution, step, state)
+    if unchecked and not replay.has_rollback:
+        raise Held(
+            f"{UNCHECKED}: {_named(unchecked)}, may have been undone after the backup, and its participant"
+            f" cannot be asked. If the step still stands, run `{_release(execution.gid)}`"
+        )
+
+
+def check_refusal(execution: Execution, step: Entry, refusal: Refusal) -> None:
+    """Raise Held if a barrier refuses a step because the original cluster has undone it."""
+    if step.type in ("transaction", "post") and refusal.is_compensated:
+        check_rollback(execution, f"{_named(step)}, {_FINDINGS['undone']}, and so is refused")
+
+
+def check_rollback(execution: Execution, reason: str) -> None:
+    """Raise Held if a rollback needs an operator's consent."""
+    if ROLLBACK in execution.holds:
+        raise held_rollback(execution.gid, f"The reason for the rollback: {reason}")
+
+
+def held_rollback(gid: str, detail: str) -> Held:
+    return Held(
+        f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"
+        f" run `{_release(gid)}`. {detail}"
+    )
+
+
+async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
+    """Return what a barrier knows of a step. Failures are retried, like those of the step itself."""
+    for failures in count(1):
+        try:
+            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                await look_up()
+            break
+        except Exception as error:
+            if isinstance(error, Refused):
+                refusal = Refusal.parse(str(error))
+                if refusal.is_compensated or refusal.has_no_record:
+                    return "undone" if refusal.is_compensated else "missing"
+            if failures >= execution.attempts_max:
+                execution.health.flag(
+                    UNCHECKED,
+                    f"{UNCHECKED}: asking the barrier of {_named(step)}, fails with {type(error).__name__},"
+                    f" and is retried. To go on without the check, run `{_release(execution.gid)}`",
+                )
+        await asyncio.sleep(backoff_s(failures - 1, first_s=0.5, max_s=10))
+    return "done"
+
+
+def _contradiction(execution: Execution, step: Entry, state: _State) -> Held:
+    return Held(
+        f"{CONTRADICTED}: {_named(step)}, {_FINDINGS[state]}. Roll the workflow back or stop it, or correct"
+        f" the data and run `{_release(execution.gid)}`"
+    )
+
+
+def _named(step: Entry) -> str:
+    return f"step {step.id}, {redact(step.name)}"
+
+
+def _release(gid: str) -> str:
+    return tx_command("release", gid, options="--reason TEXT")

@@ -1,0 +1,128 @@
+"""Finds the cleanup code that a cancellation would run: `finally`, the exit of `with`, or `except`.
+
+It looks up where a waiting frame is in its source, since bytecode differs between versions of Python. It
+evaluates nothing but names and attributes. Whatever it does not understand counts as cleanup.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import dis
+import inspect
+import linecache
+from collections.abc import Iterator
+from contextlib import aclosing, closing, nullcontext, suppress
+from functools import lru_cache
+from itertools import islice, pairwise
+from types import CodeType, FrameType
+from typing import Any, Final
+
+from .shared_state import package_of
+
+_HANDLER: Final = dis.opmap["PUSH_EXC_INFO"]
+"""Every `except`, `finally` and exit of `with` begins with this instruction."""
+
+
+def frames_of(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    """Yield the frames of a waiting task, outermost first."""
+    coroutine: Any = task.get_coro()
+    while frame := getattr(coroutine, "cr_frame", None):
+        yield frame
+        coroutine = coroutine.cr_await
+
+
+def pending_cleanup(frame: FrameType) -> str:
+    """Describe the code that would run if a waiting frame were cancelled; "" if there is none."""
+    code = frame.f_code
+    if not _has_handlers(code):
+        return ""
+    path = _path(code, frame.f_lasti)
+    if not path:
+        return f"a `try` or `with` in {code.co_qualname}, whose source is unavailable"
+    for node, child in pairwise(path):
+        if what := _cleanup(node, child, frame):
+            return f"{what} in {code.co_qualname}"
+    return ""
+
+
+def _has_handlers(code: CodeType) -> bool:
+    return _HANDLER in code.co_code[::2]
+
+
+@lru_cache(maxsize=256)
+def _path(code: CodeType, offset: int) -> tuple[ast.AST, ...]:
+    """Return the syntax nodes from a function to one of its instructions; none if the source has changed."""
+    end = next(islice(code.co_positions(), offset // 2, None))[1::2]
+
+    def descend(node: ast.AST) -> tuple[ast.AST, ...]:
+        for child in ast.iter_child_nodes(node):
+            if found := descend(child):
+                return (node, *found)
+        is_there = (getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)) == end
+        return (node,) if is_there else ()
+
+    for node in ast.walk(_parse(code.co_filename)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == code.co_name:
+            if (*node.decorator_list, node)[0].lineno == code.co_firstlineno:
+                return descend(node)
+    return ()
+
+
+@lru_cache(maxsize=4)
+def _parse(filename: str) -> ast.Module:
+    try:
+        return ast.parse("".join(linecache.getlines(filename)))
+    except (SyntaxError, ValueError):
+        return ast.parse("")
+
+
+def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str:
+    """Describe what a statement runs when a cancellation leaves its part `child`."""
+    if isinstance(node, ast.Try | ast.TryStar):
+        if node.finalbody and child not in node.finalbody:
+            return "a `finally` block"
+        if child in node.body and any(_may_catch(each.type, frame) for each in node.handlers):
+            return "an `except` block"
+    elif isinstance(node, ast.With | ast.AsyncWith):
+        if not all(_exits_quietly(each.context_expr, frame) for each in node.items):
+            return "the exit of a `with` block"
+    return ""
+
+
+def _may_catch(exceptions: ast.expr | None, frame: FrameType) -> bool:
+    if isinstance(exceptions, ast.Tuple):
+        return any(_may_catch(each, frame) for each in exceptions.elts)
+    found = _look_up(exceptions, frame)
+    return any(
+        not isinstance(each, type) or issubclass(asyncio.CancelledError, each)
+        for each in (found if isinstance(found, tuple) else (found,))
+    )
+
+
+def _exits_quietly(manager: ast.expr, frame: FrameType) -> bool:
+    """Return whether a context manager has no effect at its exit, or only closes an object of the library."""
+    is_call = isinstance(manager, ast.Call)
+    found = _look_up(manager.func if isinstance(manager, ast.Call) else manager, frame)
+    kind = found if is_call else type(found)
+    if isinstance(manager, ast.Call) and manager.args:
+        first = manager.args[0]
+        if kind is suppress:
+            return not any(_may_catch(each, frame) for each in manager.args)
+        if kind is aclosing or kind is closing:  # as around `run.as_finished(...)`
+            return _is_ours(_look_up(first.func if isinstance(first, ast.Call) else first, frame))
+    return kind is nullcontext or kind is asyncio.TaskGroup or (isinstance(kind, type) and _is_ours(kind))
+
+
+def _is_ours(value: object) -> bool:
+    return package_of(getattr(value, "__module__", "")) == "quorumlog"
+
+
+def _look_up(expression: ast.expr | None, frame: FrameType) -> object:
+    """Return the value of a dotted name, without running any code; None for other expressions."""
+    if isinstance(expression, ast.Attribute):
+        return inspect.getattr_static(_look_up(expression.value, frame), expression.attr, None)
+    if isinstance(expression, ast.Name):
+        scopes = (frame.f_locals, frame.f_globals, frame.f_builtins)
+        return next((scope[expression.id] for scope in scopes if expression.id in scope), None)
+    return None

@@ -1,0 +1,382 @@
+"""Records the contents of the objects that a step gets, to notice changes and to restore them for its undo.
+
+An argument may have many thousands of objects. So those of one class are read together, by built-in
+functions alone.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import gc
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import date, time, timedelta, tzinfo
+from enum import Enum
+from functools import lru_cache, partial
+from inspect import getattr_static
+from itertools import chain, compress, islice, repeat
+from numbers import Number
+from operator import attrgetter, is_
+from pathlib import PurePath
+from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from uuid import UUID
+
+from .shared_state import Surroundings, is_library, package_of
+
+SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
+CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
+SMALL_PARTS_MAX: Final = 1_000
+"""If a snapshot has more items and attributes, it pays to look further for shared state to leave out."""
+
+_CONSTANT: Final = (
+    *(str, bytes, Number, date, time, timedelta, tzinfo, UUID, Enum, PurePath, range, frozenset),
+    *(type, ModuleType),
+)
+_CONTAINERS: Final = (list, dict, set, deque, bytearray, tuple)
+_NEUTRAL_BASES: Final = frozenset(("builtins", "abc", "typing", "collections", "types"))
+"""The packages whose classes keep no state of their own that changes when they are used."""
+_FIELDS_SET: Final = "__pydantic_fields_set__"
+_ORM_STATE: Final = "_sa_instance_state"
+_UNSET: Final = object()
+
+_OfClass: TypeAlias = tuple[type, Sequence[Any]]
+
+
+class _Items:
+    """How objects contain others: here as the items of a list or a set. The subclasses have other ways."""
+
+    def __init__(self, holder: Callable[[Any], Any] | None = None) -> None:
+        """`holder` returns the container of an object that is not its own."""
+        self._holder = holder
+
+    def _holders(self, objects: Sequence[Any]) -> Sequence[Any]:
+        return [*map(self._holder, objects)] if self._holder else objects
+
+    def read(self, objects: Sequence[Any]) -> list[Any]:
+        """Return a record of the contents of all objects: here their sizes, and then their items."""
+        holders = self._holders(objects)
+        items = gc.get_referents(*holders) if type(holders[0]) is set else chain.from_iterable(holders)
+        return [*chain(map(len, holders), items)]
+
+    def is_unchanged(self, objects: Sequence[Any], record: list[Any]) -> bool:
+        return _are_equal(self.read(objects), record)
+
+    def parts(self, record: list[Any], count: int) -> list[Any]:
+        """Return the items in the record of `count` objects."""
+        return record[count:]
+
+    def split(self, record: list[Any], count: int) -> Iterator[dict[Any, Any]]:
+        """Yield the contents of each object, by key or position."""
+        items = islice(record, count, None)
+        return (dict(enumerate(islice(items, size))) for size in record[:count])
+
+    def write(self, value: Any, contents: dict[Any, Any]) -> None:
+        [holder] = self._holders([value])
+        holder.clear()
+        (holder.update if isinstance(holder, set) else holder.extend)(contents.values())
+
+
+class _Entries(_Items):
+    """In a dict."""
+
+    def _dicts(self, objects: Sequence[Any]) -> list[Any]:
+        holders = self._holders(objects)
+        if (kind := type(holders[0])) is dict:
+            return [*holders]
+        return [*map(dict, map((OrderedDict if issubclass(kind, OrderedDict) else dict).items, holders))]
+
+    def read(self, objects: Sequence[Any]) -> list[Any]:
+        return [*map(dict.copy, self._dicts(objects))]
+
+    def is_unchanged(self, objects: Sequence[Any], record: list[Any]) -> bool:
+        return _are_equal(self._dicts(objects), record)
+
+    def parts(self, record: list[Any], count: int) -> list[Any]:
+        return gc.get_referents(*record)
+
+    def split(self, record: list[Any], count: int) -> Iterator[dict[Any, Any]]:
+        return iter(record)
+
+    def write(self, value: Any, contents: dict[Any, Any]) -> None:
+        [holder] = self._holders([value])
+        holder.clear()
+        for key, item in contents.items():
+            holder[key] = item
+
+
+class _Slot(_Items):
+    """In one attribute."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def read(self, objects: Sequence[Any]) -> list[Any]:
+        return [*map(getattr, objects, repeat(self._name), repeat(_UNSET))]
+
+    def parts(self, record: list[Any], count: int) -> list[Any]:
+        return record
+
+    def split(self, record: list[Any], count: int) -> Iterator[dict[Any, Any]]:
+        return ({} if each is _UNSET else {self._name: each} for each in record)
+
+    def write(self, value: Any, contents: dict[Any, Any]) -> None:
+        for name, each in contents.items():
+            object.__setattr__(value, name, each)
+
+
+_ATTRIBUTES: Final = _Entries(attrgetter("__dict__"))
+_ASSIGNED_FIELDS: Final = _Items(attrgetter(_FIELDS_SET))
+"""Of a pydantic model. They only need restoring: they do not change without its attributes."""
+_IDENTITY: Final = _Items(lambda row: [getattr(row, _ORM_STATE).has_identity])
+"""Whether SQLAlchemy has stored an object."""
+
+
+class _Group(NamedTuple):
+    """What some objects of one class contained in one way."""
+
+    way: _Items
+    objects: Sequence[Any]
+    record: list[Any]
+
+    def contents(self) -> Iterator[tuple[Any, dict[Any, Any]]]:
+        """Yield each object with what it contained."""
+        return zip(self.objects, self.way.split(self.record, len(self.objects)), strict=True)
+
+    def changed(self) -> Iterator[object]:
+        if self.way is _ASSIGNED_FIELDS or self.way.is_unchanged(self.objects, self.record):
+            return
+        is_set = isinstance(self.objects[0], set)
+        now = self.way.split(self.way.read(self.objects), len(self.objects))
+        for (value, before), after in zip(self.contents(), now, strict=True):
+            if self.way is _ATTRIBUTES:
+                for name in _only_loaded(value, before.keys() ^ after.keys()):
+                    if name in after:
+                        del after[name]
+                    else:
+                        after[name] = before[name]
+            if not ({*before.values()} == {*after.values()} if is_set else _are_equal(before, after)):
+                yield value
+
+
+class Snapshot:
+    """The contents of some values at one time, and of all that they contain, apart from shared state.
+
+    It records *data*: containers, dataclasses and pydantic models. A deep one also records the objects of an
+    ORM and of the application's own classes, and what functions are bound to.
+    """
+
+    def __init__(self, values: Sequence[Any], surroundings: Surroundings, *, is_deep: bool = False) -> None:
+        self.values = values
+        self._surroundings, self._is_deep = surroundings, is_deep
+        self._groups: list[_Group] = []
+        self.unrecorded: dict[int, object] = {}
+        """The other objects that it has met, such as clients, by their ids. They may change unnoticed."""
+        if not self._record(SMALL_PARTS_MAX):
+            surroundings.widen()
+            self._record(None)
+
+    def _record(self, parts_max: int | None) -> bool:
+        """Record the values level by level. Return False if they have more than `parts_max` parts."""
+        self._groups, self.unrecorded = [], {}
+        level, seen, parts = [*_by_class(self.values)], {*self._surroundings.shared_ids}, 0
+        while level:
+            following = []
+            for kind, found in level:
+                role, objects = _role(kind, self._surroundings.packages), _without(seen, found)
+                if role == "opaque" or not (role == "data" or self._is_deep):
+                    self.unrecorded.update(zip(map(id, objects), objects, strict=True))
+                    continue
+                if parts_max is not None:
+                    parts += sum(map(len, objects)) if issubclass(kind, _CONTAINERS) else len(objects)
+                    if parts > parts_max:
+                        return False
+                if inner := self._read(kind, objects):
+                    seen.update(map(id, objects))  # the others cannot be part of a cycle
+                    following += inner
+            level = following
+        return True
+
+    def _read(self, kind: type, objects: Sequence[Any]) -> list[_OfClass]:
+        """Record objects of one class. Return what they contain, apart from constants."""
+        inner: list[_OfClass] = []
+        for way in _ways(kind) if objects else ():
+            if way is not _ASSIGNED_FIELDS:
+                self._groups.append(_Group(way, objects, record := way.read(objects)))
+                inner += _by_class(way.parts(record, len(objects)))
+            elif not (self._is_deep or _have_all_fields(kind, objects)):
+                self._groups.append(_Group(way, objects, way.read(objects)))
+        return inner
+
+    def changed(self) -> dict[int, object]:
+        """Return the objects that have changed, by their ids."""
+        return {id(value): value for group in self._groups for value in group.changed()}
+
+    def with_containers(self, ids: Iterable[int]) -> set[int]:
+        """Return these ids, and those of the objects that contained them, also indirectly."""
+        containers, pending, found = defaultdict(list), [*ids], set()
+        for key, parts in self._parts().items():
+            for part in parts:
+                containers[part].append(key)
+        while pending:
+            found.add(key := pending.pop())
+            pending += containers.pop(key, ())
+        return found
+
+    def reached_through(self, ids: Collection[int]) -> set[int]:
+        """Return those of the ids to which the values led without passing any other object."""
+        parts, pending, found = self._parts(), [*map(id, self.values)], set()
+        while pending:
+            if (key := pending.pop()) in ids and key not in found:
+                found.add(key)
+                pending += parts[key]
+        return found
+
+    def _parts(self) -> dict[int, list[int]]:
+        parts = defaultdict[int, list[int]](list)
+        for group in self._groups:
+            for value, contents in group.contents():
+                parts[id(value)] += map(id, contents.values())
+        return parts
+
+    def restore(self, shared_among: Callable[[set[int]], set[int]]) -> Sequence[Any]:
+        """Return the values, with a copy in place of each object that has changed and is not shared state."""
+        if not (changed := self.changed()):
+            return self.values
+        stale = self.with_containers(changed)
+        stale -= shared_among(stale)
+        recorded, copies = defaultdict[int, dict[_Items, dict[Any, Any]]](dict), dict[int, Any]()
+        for group in self._groups:
+            for value, contents in group.contents():
+                if id(value) in stale:
+                    recorded[id(value)][group.way] = contents
+
+        def restored(value: Any) -> Any:
+            key = id(value)
+            if key in stale and key not in copies:
+                if isinstance(value, tuple):
+                    return copies.setdefault(key, tuple.__new__(type(value), map(restored, value)))
+                copies[key] = copy.copy(value)  # before its parts, which may refer to it
+                for way, contents in recorded[key].items():
+                    way.write(copies[key], {name: restored(each) for name, each in contents.items()})
+            return copies.get(key, value)
+
+        return [*map(restored, self.values)]
+
+
+def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
+    """Return True if a call plainly reaches nothing that a snapshot would record."""
+    return isinstance(function, FunctionType) and SCALARS.issuperset(
+        map(type, (*bound_to(function), *arguments))
+    )
+
+
+def bound_to(function: Any) -> Sequence[Any]:
+    """Return what a callable, or a cell of its closure, gives it access to."""
+    if isinstance(function, FunctionType):
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        return [*(function.__closure__ or ()), *defaults]
+    if isinstance(function, partial):
+        return [function.func, *function.args, *function.keywords.values()]
+    if isinstance(function, CellType):
+        with suppress(ValueError):  # an empty one
+            return [function.cell_contents]
+        return []
+    return [function.__self__, getattr(function, "__func__", None)]
+
+
+def _without(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:
+    """Return the objects that have none of these ids, each once."""
+    own = {*map(id, objects)}
+    if len(own) == len(objects) and own.isdisjoint(ids):
+        return objects
+    return [*{id(each): each for each in objects if id(each) not in ids}.values()]
+
+
+def _have_all_fields(kind: Any, models: Sequence[Any]) -> bool:
+    """Return whether models were given all their fields, so that no assignment adds to those."""
+    sizes = {*map(len, map(attrgetter(_FIELDS_SET), models))}
+    return sizes == {len(kind.model_fields)} and kind.model_config.get("extra") != "allow"
+
+
+def _are_equal(first: object, second: object) -> bool:
+    """Compare two containers. Python compares only those of their items that are not the same object."""
+    try:
+        return first == second
+    except Exception:  # an item was replaced by one that has no plain equality, such as an array
+        return False
+
+
+def _only_loaded(value: object, names: Iterable[str]) -> Iterator[str]:
+    """Of attributes that have come or gone, yield those that a `cached_property` or an ORM manages."""
+    state = vars(value).get(_ORM_STATE)
+    for name in names:
+        attribute = getattr_static(type(value), name, None)
+        if state is not None and hasattr(attribute, "__set__"):
+            if name not in state.committed_state:  # which has what was assigned and not yet flushed
+                yield name
+        elif hasattr(attribute, "__get__") and not (callable(attribute) or hasattr(attribute, "fset")):
+            yield name
+        elif name == "_prefetched_objects_cache":  # Django's
+            yield name
+
+
+# --- classes ------------------------------------------------------------------------------------------------
+
+
+def _by_class(values: Sequence[Any]) -> Iterator[_OfClass]:
+    """Yield the values of each class, apart from constants."""
+    kinds = {*map(type, values)}
+    for kind in kinds - SCALARS:
+        if not _is_constant(kind):
+            is_of_kind = map(is_, map(type, values), repeat(kind))
+            yield kind, values if len(kinds) == 1 else [*compress(values, is_of_kind)]
+
+
+@lru_cache(maxsize=1_024)
+def _is_constant(kind: type) -> bool:
+    is_ours = package_of(kind.__module__) == "quorumlog" and not _is_data(kind)
+    return is_ours or kind is object or issubclass(kind, _CONSTANT)
+
+
+def _is_data(kind: type) -> bool:
+    return issubclass(kind, _CONTAINERS) or dataclasses.is_dataclass(kind) or hasattr(kind, _FIELDS_SET)
+
+
+@lru_cache(maxsize=1_024)
+def _role(kind: type, own: frozenset[str]) -> Literal["data", "object", "opaque"]:
+    """Return how a class is recorded. What a library implements is opaque, since using it may change it."""
+    modules = [base.__module__ for base in kind.__mro__]
+    if hasattr(kind, "_sa_class_manager") or "django.db.models.base" in modules[1:]:
+        return "object"
+    if _is_data(kind):
+        return "data"
+    is_own = all(package_of(each) in _NEUTRAL_BASES or not is_library(each, own) for each in modules)
+    has_python_class = kind.__module__ != "builtins"
+    return "object" if (is_own and has_python_class) or issubclass(kind, CALLABLES) else "opaque"
+
+
+@lru_cache(maxsize=1_024)
+def _ways(kind: type) -> Sequence[_Items]:
+    """Return the ways in which the objects of a class contain others."""
+    if issubclass(kind, CALLABLES):
+        return [_Items(bound_to)]
+    if issubclass(kind, dict):
+        return [_Entries()]
+    if issubclass(kind, _CONTAINERS):
+        return [_Items()]
+    members = (each for base in kind.__mro__ for each in vars(base).items())
+    slots = {name for name, each in members if isinstance(each, MemberDescriptorType)}
+    if _FIELDS_SET in slots:  # most models leave these two empty
+        slots -= {"__pydantic_private__"} if not getattr(kind, "__private_attributes__", True) else set()
+        slots -= (
+            {"__pydantic_extra__"} if getattr(kind, "model_config", {}).get("extra") != "allow" else set()
+        )
+    return [
+        *([_ATTRIBUTES] if kind.__dictoffset__ else ()),
+        *map(_Slot, sorted(slots - {"__dict__", "__weakref__", _FIELDS_SET})),
+        *([_ASSIGNED_FIELDS] if _FIELDS_SET in slots else ()),
+        *([_IDENTITY] if hasattr(kind, "_sa_class_manager") else ()),
+    ]

@@ -1,0 +1,316 @@
+"""The owner's side of one workflow's journal: appends entries, and fetches those that others have added."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextvars import Context
+from itertools import islice
+from math import inf
+from typing import Any, Final, Literal, NamedTuple, Protocol
+
+from ..._protocol.backoff import backoff_s
+from ..._protocol.entries import Entry
+from ..._protocol.limits import AWAITED_MAX, FAILURES_MAX
+from ...errors import TransactionError
+from ..introspection.tasks import start_task
+from ..migrations.legacy import Legacy, convert
+from ..replay.inbox import Inbox
+from ..signals import Gone, Halted
+from .connection import Answer, Connection
+
+ENTRIES_MAX: Final = 500
+BYTES_MAX: Final = 400_000
+"""The most in one command, unless a single entry has more. Escaping may double it."""
+TIMER_S_MAX: Final = 3_600
+"""A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
+
+logger = logging.getLogger("quorumlog.workflows")
+
+
+class Ended(NamedTuple):
+    """The final outcome of a workflow."""
+
+    succeeded: bool
+    text: str
+    """The result as JSON, or the reason for the rollback."""
+    is_stopped: bool = False
+    """Whether an operator stopped it without compensation."""
+    ack: Mapping[str, str] | None = None
+    """What the coordinator has said about the ack policy, if that was not met."""
+    is_rolled_back: bool = False
+    """Whether its compensations are known to have run."""
+    may_be_committed: bool | None = None
+    """Whether some of its work may stand. None if the coordinator has not said."""
+    is_missing: bool = False
+    """For a child that a rollback has cancelled: whether it is certain that it was never created."""
+
+    @classmethod
+    def of(cls, answer: Answer) -> Ended:
+        succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
+        ended = cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
+        return ended._replace(may_be_committed=answer.get("may_be_committed"))
+
+
+class Reader(Protocol):
+    """Who gets the entries."""
+
+    def receive(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries. This is called after each answer, also without any."""
+
+    def abandon(self) -> None:
+        """The claim is over: another worker has the workflow, or it has ended."""
+
+    def halt(self, error: Halted) -> None:
+        """The coordinator has refused a request."""
+
+
+class Journal:
+    """Has at most one command in flight, and retries it until it is answered."""
+
+    def __init__(self, connection: Connection, gid: str, claimed: Answer, reader: Reader) -> None:
+        self.ended: Ended | None = None
+        self.is_closed = False
+        """Whether this worker can append nothing more."""
+        self._connection = connection
+        self._gid = gid
+        self._claimed = claimed
+        self._reader = reader
+        self._number: int = claimed["appended"]
+        self._seen = 0
+        self._written: float = 0
+        """The length of the journal after this worker's last write; infinite until that is answered."""
+        self._entries: deque[Entry] = deque()
+        self._fields: dict[str, Any] = {}
+        """What else to send, once all entries are sent."""
+        self._awaited: Mapping[str, str] | None = None
+        """What to send with the next write, if it has changed (`set_awaited`)."""
+        self._is_stale = False
+        """Whether to ask for new entries, even if there is nothing to send."""
+        self._is_open = self._is_sending = False
+        self._sender: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = inf
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether everything has been stored, and has come back."""
+        return not (self._is_sending or self._entries or self._fields)
+
+    @property
+    def is_written(self) -> bool:
+        """Like `is_idle`, but it may be fetching the entries of others, of which there may be no end."""
+        return not (self._entries or self._fields) and self._seen >= self._written
+
+    @property
+    def seen(self) -> int:
+        """How many entries have come from the coordinator."""
+        return self._seen
+
+    @property
+    def timer_s(self) -> float:
+        """The time until the next timer is due."""
+        return self._due_s - asyncio.get_running_loop().time()
+
+    async def open(self) -> tuple[Legacy, list[Entry]]:
+        """Return all that the journal has. From then on, the reader gets the new entries. Raises Gone."""
+        answer = self._claimed
+        found = [*answer["entries"]]
+        while len(found) < answer["length"]:
+            answer = await self._ask({"do": "append", "claim": self._claimed["claim"], "seen": len(found)})
+            if answer["is"] != "appended":
+                raise Gone
+            found += answer["entries"]
+        past = await self._read_legacy(found) if found and found[0]["kind"] == "converted" else Legacy()
+        self._seen, self._is_open = len(found), True
+        self._set_timer(answer)
+        entries = [*map(Entry.from_json, found)]
+        started = {entry.id for entry in entries if entry.kind == "timer"}
+        self._entries += (timer for timer in past.timers if timer.id not in started)
+        self._wake()
+        return past, entries
+
+    async def _read_legacy(self, found: Sequence[Mapping[str, Any]]) -> Legacy:
+        items: list[Mapping[str, Any]] = []
+        while True:
+            page = await self._ask({"do": "history", "offset": len(items)})
+            if page["is"] != "history":
+                raise Gone
+            items += page["items"]
+            if len(items) >= page["length"]:
+                return convert(items, found[0], is_aborting=found[1]["kind"] == "cancel")
+
+    def append(self, entry: Entry) -> None:
+        self._entries.append(entry)
+        self._wake()
+
+    def is_queued(self, entry: Entry) -> bool:
+        """Return whether an entry has not been sent yet."""
+        return any(each is entry for each in self._entries)
+
+    def drop_timers(self, timers: Sequence[str]) -> None:
+        if timers:
+            self._send(dropped_timers=[*self._fields.get("dropped_timers", ()), *timers])
+
+    def set_awaited(self, awaited: Mapping[str, str], *, is_urgent: bool) -> None:
+        """Say which workflows this one waits for (`Append.awaited`). Unless urgent, that needs no write."""
+        self._awaited = awaited
+        if is_urgent:
+            self._send(awaited={})
+
+    def flag(self, attention: str) -> None:
+        """Say why the workflow needs attention; "" if it no longer does."""
+        self._send(attention=attention)
+
+    def report_healthy(self) -> None:
+        self._send(healthy=True)
+
+    def report_checked(self) -> None:
+        """Say that the barriers agree with a journal that was restored from a backup."""
+        self._send(checked=True)
+
+    def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
+        """The coordinator ignores a success after a cancel. Then `ended` stays None."""
+        self._send(status=status, data=text)
+
+    def report_effects(self, *, may_be_committed: bool) -> None:
+        """Say whether the rollback may leave work that the journal does not show."""
+        self._send(may_be_committed=may_be_committed)
+
+    def mark_stopped(self) -> None:
+        """Say that the rollback is incomplete, because an operator has stopped a child."""
+        self._send(stopped=True)
+
+    def set_progress(self, data: str) -> None:
+        self._send(progress=data)
+
+    def suspend(self, children: Sequence[str]) -> None:
+        """Give the workflow up until it has a new entry, or one of `children` has ended.
+
+        The coordinator declines if the journal has grown. Then the journal stays open.
+        """
+        self._send(suspend=children)
+
+    def continue_as_new(self, arguments: str, inbox: Inbox) -> None:
+        """Drop the entries so far, except what the inbox has left, and give the workflow up for its next run.
+
+        The coordinator declines after a cancel. Then the journal stays open.
+        """
+        self._entries += inbox.remaining()
+        dropped = {"entries": self._seen, "messages": inbox.received, "bytes": inbox.received_bytes}
+        self._send(restart=dropped, data=arguments)
+
+    def end_rewind(self) -> None:
+        """Say that the later steps are compensated, and give the workflow up, so that they run again.
+
+        The coordinator declines after a cancel. Then the journal stays open.
+        """
+        self._send(rewound=True)
+
+    def release(self, where: Literal["here", "everywhere"]) -> None:
+        """Give the workflow up, since this worker or every worker is unable to resume it."""
+        self._send(halt=where)
+
+    def refresh(self) -> None:
+        """Ask for new entries, confirm those that have arrived, and have the timers fire that are due."""
+        self._is_stale = True
+        self._wake()
+
+    def close(self) -> None:
+        self.is_closed = True
+        for pending in (self._timer, self._sender):
+            if pending is not None and pending is not asyncio.current_task():
+                pending.cancel()
+        self._timer = self._sender = None
+
+    def _send(self, **fields: Any) -> None:
+        self._fields |= fields
+        self._wake()
+
+    def _wake(self) -> None:
+        has_work = self._entries or self._fields or self._is_stale
+        if has_work and self._is_open and not (self._is_sending or self.is_closed):
+            self._is_sending = True
+            self._sender = start_task(self._send_next())
+
+    async def _send_next(self) -> None:
+        command = self._next_command()
+        if is_write := "number" in command:
+            self._written = inf
+        answer = await self._ask(command)
+        if is_write:
+            self._written = answer.get("length", 0)
+        self._is_sending = False
+        if answer["is"] == "appended" and "halt" not in command:
+            self._seen += len(answer["entries"])
+            self._is_stale |= self._seen < answer["length"]
+            self._set_timer(answer)
+            self._wake()
+            self._reader.receive([*map(Entry.from_json, answer["entries"])])
+        elif answer["is"] == "error" and answer["status"] not in (404, 410) and "halt" not in command:
+            self._number -= "number" in command
+            self._entries.clear()
+            for name in ("status", "restart", "rewound"):
+                self._fields.pop(name, None)
+            self._reader.halt(Halted(f"the coordinator has refused a request: {answer['error']}"))
+        else:
+            self.ended = Ended.of(answer) if answer["is"] == "ended" else None
+            self._reader.abandon()
+
+    def _next_command(self) -> dict[str, Any]:
+        self._is_stale = False
+        command: dict[str, Any] = {"do": "append", "claim": self._claimed["claim"], "seen": self._seen}
+        entries: list[dict[str, Any]] = []
+        size = 0
+        while self._entries and len(entries) < ENTRIES_MAX:
+            size += _size_of(self._entries[0])
+            if entries and (size > BYTES_MAX or entries[-1]["kind"] == "unlock"):  # a new lock comes later
+                break
+            entries.append(self._entries.popleft().to_request())
+        if entries:
+            command["entries"] = entries
+        if "progress" in self._fields:  # a replay that has a later entry does not publish it again
+            command["progress"] = self._fields.pop("progress")
+        is_last = self._fields and not self._entries
+        if is_last and (not entries or size + len(json.dumps(self._fields)) <= BYTES_MAX):
+            command |= self._fields
+            self._fields = {}
+        if len(command) > 3:
+            self._number = command["number"] = self._number + 1
+            if self._awaited is not None and not self._entries and "awaited" not in self._fields:
+                command["awaited"], self._awaited = dict(islice(self._awaited.items(), AWAITED_MAX)), None
+        return command
+
+    async def _ask(self, command: Mapping[str, Any]) -> Answer:
+        """Send a command until it has a definite answer."""
+        retries = 0
+        while True:
+            try:
+                answer = await self._connection.command(self._gid, command)
+                if not answer.get("retry"):
+                    return answer
+                problem = answer["error"]
+            except TransactionError as error:  # also a rejected token: an operator may correct that
+                problem = str(error)
+            logger.warning("workflow %s waits for the coordinator: %s", self._gid, problem)
+            await asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5))
+            retries += 1
+
+    def _set_timer(self, answer: Answer) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer, self._due_s = None, inf
+        if "timer_ms" in answer:
+            self._due_s = asyncio.get_running_loop().time() + answer["timer_ms"] / 1000
+            delay_s = min((answer["timer_ms"] + 1) / 1000, TIMER_S_MAX)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh, context=Context())
+
+
+def _size_of(entry: Entry) -> int:
+    """Return at least half of an entry's size in a request. A result is ASCII, and other text may be any."""
+    result = len(entry.data) if entry.kind == "done" else 0
+    size = 200 + result + 6 * (entry.characters - result)
+    return max(size, BYTES_MAX // FAILURES_MAX) if entry.kind == "error" else size

@@ -1,0 +1,1 @@
+"""Replay: matches the entries of a journal with what the function asks for. Nothing here does I/O."""

@@ -1,0 +1,93 @@
+"""Names the function of a step, and decides whether a replay asks for the same step as the journal has."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from functools import partial, reduce
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from ..._protocol.entries import ORIGINS_OF_CALLS, Entry
+from ..serialization.arguments import workflow_of
+
+NAMED: Final = "named"
+"""The origin of a step that was given a name. Only that identifies it."""
+CHILD: Final = "workflow"
+"""The origin of a method of another workflow."""
+_LAMBDA: Final = "lambda:"
+
+
+def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, str]:
+    """Return the name of a step's function, and its origin: its module and qualified name.
+
+    A lambda has neither, so its origin is the names that it uses. A child workflow is named like `pack.run`.
+    """
+    while isinstance(function, partial) and not hasattr(function, "__wrapped__"):
+        function = function.func
+    name = getattr(function, "__name__", None) or type(function).__name__
+    if workflow := workflow_of(function):
+        return given_name or f"{workflow.function.__name__}.{name}", CHILD
+    if given_name:
+        return given_name, NAMED
+    if name == "<lambda>":
+        return name, _LAMBDA + " ".join(function.__code__.co_names)
+    if inspect.ismethod(function):
+        owner = function.__self__
+        kind = owner if isinstance(owner, type) else type(owner)
+        return name, f"{kind.__module__}:{kind.__qualname__}"
+    defined = function if hasattr(function, "__qualname__") else type(function)
+    return name, f"{getattr(defined, '__module__', '')}:{defined.__qualname__}"
+
+
+def is_call_of_workflow(step: Entry) -> bool:
+    """Return whether a step or a call is nothing but a method of another workflow, or of a client."""
+    return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
+
+
+def workflow_method(function: Callable[..., Any]) -> str:
+    """Return which method of a workflow or of a client a function is, such as "run"; "" if it is none."""
+    name, origin = identify(function)
+    return name.rpartition(".")[2] if origin in ORIGINS_OF_CALLS else ""
+
+
+def is_same_step(recorded: Entry, asked: Entry) -> bool:
+    """Return whether the function asks for a recorded step. The host of a URL may change."""
+    if recorded.type != asked.type:
+        return False
+    if recorded.type == "post":
+        return step_name(recorded) == step_name(asked)
+    if asked.origin and not recorded.origin:  # a converted outcome has only the short name
+        return recorded.name == asked.name.rpartition(".")[2]
+    return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
+
+
+def step_name(step: Entry) -> str:
+    """Return the name of a step, without the host if it is a URL."""
+    return urlsplit(step.name).path if step.type == "post" and step.origin != NAMED else step.name
+
+
+def _is_same_function(recorded: str, asked: str) -> bool:
+    """A function may move to another module or class. It is another one only if the old one still exists."""
+    if recorded == asked or NAMED in (recorded, asked):
+        return True
+    if recorded.startswith(_LAMBDA):
+        before, now = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, asked))
+        return before <= now or now <= before
+    found = look_up(recorded)
+    return found is None or found is look_up(asked)
+
+
+def look_up(origin: str) -> object:
+    """Return the function or class at an origin, if its module is loaded. This imports nothing."""
+    module, _, path = origin.partition(":")
+    return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
+
+
+def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:
+    """Return two different steps as a message shows them: with their origins if they have the same name."""
+    is_alike = (recorded.type, recorded.name) == (asked.type, asked.name)
+    form = "{0.type} {0.name} ({0.origin})" if is_alike else "{0.type} {0.name}"
+    before, now = form.format(recorded), form.format(asked)
+    return before, now

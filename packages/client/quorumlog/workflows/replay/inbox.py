@@ -1,0 +1,62 @@
+"""The events and messages that a workflow has been handed from its journal."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from heapq import heappop, heappush
+
+from ..._protocol.entries import Entry
+
+
+class Inbox:
+    """An event can be read any number of times. A message is received once, in the order of the numbers."""
+
+    def __init__(self) -> None:
+        self._events: dict[str, tuple[int, Entry]] = {}
+        """By name, each with its position in the journal."""
+        self._messages: defaultdict[str, list[tuple[int, int, Entry]]] = defaultdict(list)
+        """By name: a heap of those that were not received, each with its number and its position."""
+        self._numbers: set[str] = set()
+        self._taken: dict[str, tuple[int, int, Entry]] = {}
+        """The received messages, by the ids of their waits."""
+
+    @property
+    def received(self) -> int:
+        """How many messages the function has received."""
+        return len(self._taken)
+
+    @property
+    def received_bytes(self) -> int:
+        return sum(len(entry.data.encode()) for *_, entry in self._taken.values())
+
+    def add(self, position: int, entry: Entry) -> None:
+        """Add an event or a message. `continue_as_new` makes copies, which may be duplicates, or follow newer
+        messages."""
+        if entry.kind == "event":
+            self._events.setdefault(entry.name, (position, entry))
+        elif entry.id not in self._numbers:
+            self._numbers.add(entry.id)
+            heappush(self._messages[entry.name], (int(entry.id), position, entry))
+
+    def take(self, wait: Entry, *, before: int | None) -> str | None:
+        """Return the data for a wait, if that came before the position `before`."""
+        if wait.type == "event":
+            position, entry = self._events.get(wait.name, (0, None))
+            return entry.data if entry is not None and (before is None or position < before) else None
+        queue = self._messages.get(wait.name)
+        if not queue or (before is not None and queue[0][1] > before):
+            return None
+        *_, entry = self._taken[wait.id] = heappop(queue)
+        return entry.data
+
+    def put_back(self, wait_id: str) -> bool:
+        """Return the message of a wait to its queue, and return whether it had one."""
+        if taken := self._taken.pop(wait_id, None):
+            heappush(self._messages[taken[2].name], taken)
+        return taken is not None
+
+    def remaining(self) -> Iterator[Entry]:
+        """Yield all events, and the messages that were not received."""
+        yield from (entry for _, entry in self._events.values())
+        yield from (entry for queue in self._messages.values() for *_, entry in sorted(queue))

@@ -1,0 +1,559 @@
+"""Hands the entries of a journal to the function, one at a time and in order. This does no I/O.
+
+The first run and every replay take this same path: an outcome is appended first, and handed over when it
+comes back. So what the function does depends on the journal alone.
+
+1. An entry is handed over only after the function has asked for every step that it had asked for at that
+   position in the first run (`Entry.seen`). So a race has the same winner, however long a branch computes.
+2. A step that is not in the journal starts only after the last entry has been handed over.
+3. When a branch fails or the function leaves a race, their scope is closed, at a position that is recorded.
+   A replay closes it at the same position, so the losers stop at the same point.
+4. That record is appended only together with a later step, which may depend on it. If a bug has closed the
+   scope and halts the workflow, nothing is recorded, and the corrected code resumes all branches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Protocol
+
+from ..._protocol.entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
+from ..signals import Halted
+from .identity import describe, is_same_step
+from .inbox import Inbox
+from .outcomes import outcome_of
+from .scopes import Operation, Place, Scope
+
+_RESUME = "A worker with the code that recorded the step can resume it"
+
+
+class Effects(Protocol):
+    """What a replay asks its execution to do."""
+
+    def append(self, entry: Entry) -> None: ...
+    def drop_timers(self, timers: Sequence[str]) -> None: ...
+
+    def start(self, operation: Operation) -> None:
+        """Execute a step, and append its outcome. Call `Replay.give_up` if it ends without one."""
+
+    def stop(self, operation: Operation, *, interrupt: bool) -> None:
+        """Do not retry a running step. With `interrupt`, also cancel its attempt."""
+
+    def retry_now(self) -> None:
+        """An operator has asked for that."""
+
+    def progressed(self) -> None:
+        """Entries have been handed over."""
+
+
+class Replay:
+    """The state of one execution of a workflow's function, with respect to its journal."""
+
+    def __init__(self, recorded: Sequence[Entry], effects: Effects) -> None:
+        """`recorded` is the journal as it was when this worker claimed the workflow."""
+        self.root = Scope("")
+        self.operations: dict[str, Operation] = {}
+        self.outcomes: dict[str, tuple[int, Entry]] = {}
+        """The outcomes that were handed over, with their positions."""
+        self.rollback: Entry | None = None
+        """The entry `cancel` or `rollback`, once it has been handed over."""
+        self.is_irreversible = False
+        """Whether the entry `pivot` has been handed over."""
+        self.position = 0
+        """How many entries have been handed over."""
+        self.is_paused = False
+        """Set this to start no further step."""
+        self.task_ids: set[str] = set()
+        """The first ids of the user's tasks, which compete for them. The beginnings of these steps are
+        recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
+        self.patches: dict[str, bool] = {}
+        """The patches that the function has come to, and whether any branch has taken the new path."""
+        self.calls = 0
+        """How many of the operations are calls of other workflows."""
+        self._effects = effects
+        self._unread = deque(recorded)
+        self._recorded_length = len(recorded)
+        self._is_scheduled = self._is_discarded = False
+        self._ready: list[Operation] = []
+        self.inbox = Inbox()
+        self._fired: dict[str, int] = {}
+        self._waits: dict[str, Operation] = {}
+        """The waits for events and messages whose entry has been handed over."""
+        self._closing: dict[str, Scope] = {}
+        """The scopes that the function has closed, in this run."""
+        self._to_close: list[Scope] = []
+        self._to_record: list[Scope] = []
+        self._closures_in_flight = 0
+        self._deferred: dict[object, Operation] = {}
+        """For each task whose cancellation is deferred: what it has last waited for."""
+        self._passed: set[str] = set()
+        """The places at which the function has done something else than ask for a step."""
+        self._early: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
+        """For each call that the function has not asked for: the entries that were handed over."""
+        self._given_up_locks: list[tuple[str, Scope]] = []
+        self._index(recorded)
+
+    def _index(self, entries: Sequence[Entry]) -> None:
+        self.recorded: dict[str, Entry] = {}
+        """The first entry of each step that the journal had at the claim."""
+        self.children_ahead = {entry.name: entry for entry in entries if entry.kind == "child"}
+        """The recorded waits for other workflows to which the function has not come yet, by their ids."""
+        self._has_result: set[str] = set()
+        self._unlocked = {entry.id for entry in entries if entry.kind == "unlock"}
+        self._attempts: dict[str, int] = {}
+        self._recorded_branches: dict[str, Entry] = {}
+        self._closures: dict[str, Entry] = {}
+        self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
+        """For each position: what the function must have asked for before that entry is handed over."""
+        self._replayed_at, self._last_asked_at = 0, -1
+        for position, entry in enumerate(entries):
+            self._index_entry(position, entry, self._position_after(entry.seen))
+
+    def _index_entry(self, position: int, entry: Entry, asked_at: int) -> None:
+        if entry.kind in ASKED_KINDS:
+            self._replayed_at = position + 1
+            if self.recorded.setdefault(entry.id, entry) is entry:
+                self._asked_at[asked_at].append(entry)
+                self._last_asked_at = max(self._last_asked_at, asked_at)
+                for branch in _branches_of(entry.id):
+                    self._recorded_branches.setdefault(branch, entry)
+        elif entry.kind == "closed":
+            self._closures[entry.id] = entry
+            self._asked_at[asked_at].append(entry)
+        if entry.kind in ("begun", "attempt"):
+            self._attempts[entry.id] = entry.attempts if entry.kind == "attempt" else 1
+        if entry.kind in OUTCOME_KINDS:
+            self._has_result.add(entry.id)
+
+    @property
+    def seen(self) -> int:
+        """How many of the journal's entries have been handed over."""
+        return self._seen_at(self.position)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier execution has been where the function is now."""
+        return self.position < self._replayed_at
+
+    @property
+    def has_later_step(self) -> bool:
+        """Whether an earlier execution has recorded a step that it asked for here or later.
+
+        The outcome of a concurrent step proves less: it may have been stored before the function came here.
+        """
+        return self.position <= self._last_asked_at
+
+    @property
+    def has_rollback(self) -> bool:
+        """Whether the journal has the beginning of a rollback, even if that is still to be handed over."""
+        return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._unread)
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether no earlier execution has recorded a step, or may have begun one that has a compensation."""
+        return not self.recorded
+
+    @property
+    def is_caught_up(self) -> bool:
+        return not self._unread
+
+    @property
+    def blocker(self) -> Entry | None:
+        """The recorded step or closure that the function must come to before the replay can go on."""
+        gate = self._asked_at.get(self.position)
+        while gate and self._is_asked(gate[-1]):
+            gate.pop()
+        return gate[-1] if gate else None
+
+    def _is_asked(self, entry: Entry) -> bool:
+        """Nothing waits for a call that the function has gone past, since a deploy may remove one."""
+        if entry.id in self.operations or not (place := self.recorded.get(entry.id, entry).place):
+            return entry.id in (self._closing if entry.kind == "closed" else self.operations)
+        return place in self.operations or place in self._passed
+
+    def has(self, step_id: str) -> bool:
+        """Return whether the journal had a trace of a step, or of a branch with this id, at the claim."""
+        return step_id in self.recorded or step_id in self._recorded_branches or step_id in self._closures
+
+    def _is_due(self, scope: Scope) -> bool:
+        """Return whether to close a scope now. Its branches must have asked for their steps at this position.
+
+        Other steps and closures at this position may follow from its closing, so it cannot wait for those.
+        """
+        recorded = self._closures.get(scope.id)
+        if recorded is None:
+            return self.position >= self._recorded_length
+        inside = (each for each in self._asked_at[self.position] if each.id.startswith(scope.branches))
+        return self.position >= self._position_after(recorded.seen) and all(map(self._is_asked, inside))
+
+    # --- what the function does -----------------------------------------------------------------------------
+
+    def ask(self, operation: Operation) -> None:
+        """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
+        recorded = self.recorded.get(operation.id) or self._recorded_branches.get(operation.id)
+        if operation.id in self.operations:
+            raise Halted(f"nondeterminism: two tasks ask for step {operation.id}. Use run.gather")
+        if recorded is None:
+            operation.entry = operation.entry._replace(seen=self.seen)
+            self._ready.append(operation)
+        elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
+            before, now = describe(recorded, operation.entry)
+            raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
+        operation.may_have_run = (
+            self._may_have_run_unrecorded(operation.id) if recorded is None else recorded.kind == "begun"
+        )
+        operation.attempts = self._attempts.get(operation.id, 0)
+        self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
+        operation.is_recorded = recorded is not None
+        if operation.entry.kind == "call":
+            self._take_early(operation)
+        if operation.scope.is_closed:
+            self._cancel(operation)
+        if self.position < self._recorded_length or self._deferred:
+            task = asyncio.current_task()
+            operation.result.defer_cancel = partial(self._defer_cancel, task, operation)
+            if self._deferred.pop(task, None) and task and task.cancelling():
+                operation.result.cancel()
+        self.schedule()
+
+    def _take_early(self, call: Operation) -> None:
+        """A call that is new, or comes before its turn, must not wait for the others at its place."""
+        self.calls += 1
+        recorded = self.recorded.get(call.id)
+        if recorded is None or self._position_after(recorded.seen) > self.position:
+            self._passed.add(call.entry.place)
+        for position, entry in self._early.pop(call.id, ()):
+            self._hand_to(call, position, entry)
+
+    def id_for_task(self, next_id: str, is_own: Callable[[Entry], bool] | None) -> str:
+        """Return the id for the first step of a task: the next one, unless tasks come in another order."""
+        self.task_ids.add(next_id)
+        recorded = self.recorded.get(next_id)
+        if recorded is None or is_own is None or (next_id not in self.operations and is_own(recorded)):
+            return next_id
+        prefix = next_id.rstrip("0123456789")
+        for entry in self.recorded.values():
+            is_free = entry.id not in self.operations and entry.id.removeprefix(prefix).isdigit()
+            if is_free and entry.kind == "begun" and entry.id.startswith(prefix) and is_own(entry):
+                return entry.id
+        return next_id
+
+    def _defer_cancel(self, task: object, operation: Operation) -> bool:
+        """Defer a cancellation that the journal does not have, until the replay is over.
+
+        A replay has its own pace, so a timeout of asyncio can expire although it did not in the first run.
+        """
+        is_over = self.position >= self._recorded_length
+        if is_over or operation.scope.is_closed or operation.id in self._closures:
+            return False
+        self._deferred[task] = operation
+        return True
+
+    def was_patched(self, name: str, own: Place, outer: Sequence[Place]) -> bool:
+        """Return whether a branch takes the new path of a patch.
+
+        It does unless it has been further, and the first entry from there on was written without the patch.
+        The wait for a child may be its only trace. At its end a branch leaves no trace at all, but the
+        branches around it do when they go on.
+
+        Args:
+            own: The place of the branch's next step.
+            outer: Where each of the branches around it went on after it had started the inner one.
+        """
+        entry, is_own = self._next_entry(self.recorded.values(), own, outer)
+        if entry is None:
+            return not self._may_have_run_unrecorded(f"{own.prefix}{own.number:02}")
+        return name in entry.patches.split() or (not is_own and ELSEWHERE + name in entry.patches.split())
+
+    def is_past(self, gid: str, own: Place, outer: Sequence[Place], scope: Scope) -> bool:
+        """Return whether an earlier execution has gone past a call of the workflow `gid`, unrecorded.
+
+        The replay may then depend on the call's outcome, which therefore cannot come from the journal's end.
+        """
+        if gid in self.children_ahead:
+            return True
+        if self.position >= self._recorded_length:
+            return False
+        is_closed = any(each.id in self._closures for each in scope.outwards())
+        steps = (each for each in self.recorded.values() if not self._is_undecided_race(each))
+        return is_closed or self._next_entry(steps, own, outer)[0] is not None
+
+    def _is_undecided_race(self, entry: Entry) -> bool:
+        """Return whether an entry only says that the function waits for its branches, as it does now."""
+        return entry.type == "order" and entry.id in self.operations and entry.id not in self._has_result
+
+    def _next_entry(
+        self, steps: Iterable[Entry], own: Place, outer: Sequence[Place]
+    ) -> tuple[Entry | None, bool]:
+        """Return the first recorded entry from a branch's place on, and whether it is of that branch."""
+        ahead = (each for each in steps if not (each.place and each.id in self.operations))
+        entries = [*ahead, *self.children_ahead.values()]
+        for entry in entries:
+            if own.precedes(entry.place or entry.id):
+                return entry, True
+        for entry in entries:
+            is_later = self._position_after(entry.seen) >= self.position
+            if is_later and any(place.precedes(entry.place or entry.id, in_tasks=False) for place in outer):
+                return entry, False
+        return None, False
+
+    def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
+        """Raise Halted if the journal has a step with this id, although the function does something else."""
+        if self.position < self._recorded_length:
+            self._passed.add(step_id)
+            self.schedule()
+        recorded = self.recorded.get(step_id) or (
+            None if may_be_a_branch else self._recorded_branches.get(step_id)
+        )
+        if recorded is not None:
+            raise Halted(
+                f"nondeterminism: step {recorded.id} was {recorded.type} {recorded.name}, and now {instead}"
+                f" without it. {_RESUME}"
+            )
+
+    def close(self, scope: Scope, cause: int = -1) -> None:
+        """Close a scope, because the branch with the index `cause` has failed, or the function leaves it."""
+        if scope.id in self._closing:
+            return
+        recorded = self._closures.get(scope.id)
+        self._closing[scope.id], scope.cause = scope, int(recorded.data) if recorded else cause
+        self._close_when_due(scope)
+        self.schedule()
+
+    def abandon(self, operation: Operation) -> None:
+        """Note that the function has cancelled its wait for an operation, as `asyncio.wait_for` does."""
+        operation.scope.waiting.pop(operation.id, None)
+        scope = Scope(operation.id)
+        scope.is_left, scope.waiting = True, {operation.id: operation}
+        if operation.is_running:
+            self._effects.stop(operation, interrupt=True)
+        if operation.scope.is_closed:  # no step follows from this, and a replay may end the wait otherwise
+            self._cancel(operation)
+        else:
+            self.close(scope)
+            if self.inbox.put_back(operation.id):  # the message came together with the cancellation
+                self._end_waits()
+
+    # --- what the execution does ----------------------------------------------------------------------------
+
+    def receive(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries of the journal."""
+        self._unread += entries
+        if entries and not self._is_scheduled:
+            self._advance()
+
+    def give_up(self, operation: Operation) -> None:
+        """Note that a step that was stopped has ended without an outcome."""
+        operation.is_running = False
+        self._resolve(operation, None)
+
+    def discard(self) -> None:
+        """Hand over nothing more, and drop the operations, which refer to the function and its execution."""
+        self._is_discarded = True
+        for operation in self.operations.values():
+            operation.scope.waiting.clear()
+            operation.result.defer_cancel = None
+        for operations in (self.operations, self._waits, self._deferred, self._ready):
+            operations.clear()
+
+    def record_closures(self) -> None:
+        """Append the closures on which the next entry may depend."""
+        left = [scope for scope in self._to_record if scope.is_left]
+        self._to_record = [scope for scope in self._to_record if not scope.is_left]
+        for scope in left:
+            self._closures_in_flight += 1
+            seen = self._seen_at(scope.closed_at)
+            self._effects.append(Entry("closed", scope.id, seen=seen, data=str(scope.cause)))
+            self._effects.drop_timers(scope.timers)
+        for lock_id, scope in [*self._given_up_locks]:
+            if scope.is_left:
+                self._given_up_locks.remove((lock_id, scope))
+                self._effects.append(Entry("unlock", lock_id, name=scope.id))
+
+    def record_beginning(self, operation: Operation) -> None:
+        """Append the first entry of an operation, unless that is done."""
+        if not operation.is_recorded:
+            operation.is_recorded = True
+            self._effects.append(operation.entry)
+
+    def schedule(self) -> None:
+        """Go on in the next iteration of the event loop, after the tasks that are ready now."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._advance)
+
+    # --- handing over ---------------------------------------------------------------------------------------
+
+    def _advance(self) -> None:
+        """Hand over entries until one wakes the function. After the last one, start the new steps."""
+        if self._is_discarded:
+            return
+        self._is_scheduled = False
+        while not self._is_scheduled:
+            for scope in [*filter(self._is_due, self._to_close)]:
+                self._to_close.remove(scope)
+                self._close(scope)
+            for operation in [*self._deferred.values()]:
+                operation.result.cancel()
+            if self.blocker is not None:
+                break
+            if self._unread:
+                self._hand_over(self._unread.popleft())
+            else:
+                self._start_ready()
+                break
+        self._effects.progressed()
+
+    def _start_ready(self) -> None:
+        if not (self._is_scheduled or self.is_paused):  # a branch that has just been woken may close a scope
+            ready, self._ready = self._ready, []
+            for operation in ready:
+                self._start(operation)
+
+    def _start(self, operation: Operation) -> None:
+        """Some steps, and any after a closure, run only once the journal has their beginning."""
+        if operation.result.done():
+            return
+        if self._to_record or self._given_up_locks:
+            self.record_closures()
+        needs_entry = operation.needs_record or self._closures_in_flight > 0
+        if needs_entry and not operation.is_begun:
+            operation.is_recorded = True
+            self._effects.append(operation.entry)
+        elif not operation.is_running:
+            operation.is_running = True
+            self._effects.start(operation)
+            if (
+                operation.id in self.task_ids
+                or operation.is_recorded_at_once
+                or operation.entry.kind == "call"
+            ):
+                self.record_beginning(operation)
+
+    def _hand_over(self, entry: Entry) -> None:
+        position, self.position = self.position, self.position + 1
+        is_new = position >= self._recorded_length
+        match entry.kind:
+            case "begun" | "call" | "done" | "refused" | "failed" | "ended":
+                if entry.id in self.operations:
+                    self._hand_to(self.operations[entry.id], position, entry)
+                else:
+                    self._early[entry.id].append((position, entry))
+            case "attempt" if is_new:
+                self.operations[entry.id].attempts = entry.attempts
+            case "pivot":
+                self.is_irreversible = True
+                self._resolve(self.operations[entry.id], entry)
+            case "timer" if entry.type == "timer":  # the timeout of a wait, which follows
+                self._resolve(self.operations[entry.id], entry)
+            case "wait":
+                self._waits[entry.id] = self.operations[entry.id]
+            case "event" | "message":
+                self.inbox.add(position, entry)
+            case "granted" if entry.id in self.operations:  # or it is from before `continue_as_new`
+                self._resolve(self.operations[entry.id], entry)
+            case "fired" if entry.id in self.operations:
+                self._fired.setdefault(entry.id, position)
+                self._resolve(self.operations[entry.id], entry)
+            case "closed":
+                self._closures_in_flight -= is_new
+            case "cancel" | "rollback" if self.rollback is None:
+                self.rollback = entry
+                self._close(self.root)
+            case "retry" if is_new:
+                self._effects.retry_now()
+        if entry.kind in ("wait", "event", "message", "fired"):
+            self._end_waits()
+
+    def _hand_to(self, operation: Operation, position: int, entry: Entry) -> None:
+        """Hand over the beginning or the outcome of a step. Its first outcome counts."""
+        if entry.kind in ("begun", "call"):
+            operation.is_begun = True
+            self._ready.append(operation)
+            return
+        # The coordinator does not know of closures, and a replay could not wait for what it adds after one.
+        if entry.id in self.outcomes or (entry.kind == "ended" and operation.scope.is_closed):
+            return
+        if entry.kind == "ended":
+            entry = outcome_of(operation.entry, entry)
+            self._effects.stop(operation, interrupt=True)
+        self.outcomes[entry.id] = position, entry
+        operation.is_running = False
+        self._resolve(operation, operation.twin or entry)
+
+    def _end_waits(self) -> None:
+        """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
+        for wait in [*self._waits.values()]:
+            timer, fired = wait.entry.timer, self._fired.get(wait.entry.timer)
+            is_over = wait.result.done() or wait.id in self._closures
+            data = None if is_over else self.inbox.take(wait.entry, before=fired)
+            if data is not None:
+                self._resolve(wait, Entry("done", data=f"[{data}]"))
+                if timer and fired is None:
+                    self._effects.drop_timers([timer])
+            elif fired is not None:
+                self._resolve(wait, Entry("done", data="[]"))
+            elif not wait.result.done():
+                continue
+            del self._waits[wait.id]
+
+    def _close(self, scope: Scope) -> None:
+        if scope.is_closed:
+            return
+        scope.closed_at = self.position
+        for operation in scope.close():
+            if timer := operation.id if operation.entry.kind == "timer" else operation.entry.timer:
+                scope.timers.append(timer)
+            if (
+                operation.entry.kind == "lock"
+                and operation.is_recorded
+                and operation.id not in self._unlocked
+            ):
+                self._given_up_locks.append((operation.id, scope))
+            self._cancel(operation)
+        if scope.id in self._closures:
+            self._effects.drop_timers(scope.timers)
+        elif scope is not self.root:
+            self._to_record.append(scope)
+
+    def _cancel(self, operation: Operation) -> None:
+        """End an operation of a closed scope. A step that is running, or was, keeps its outcome."""
+        if operation.is_running:
+            self._effects.stop(operation, interrupt=False)
+        elif operation.id not in self._has_result:
+            self._resolve(operation, None)
+
+    def _resolve(self, operation: Operation, entry: Entry | None) -> None:
+        operation.scope.waiting.pop(operation.id, None)
+        was_abandoned = operation.id in self._closures  # then the function will cancel its wait again
+        if not (operation.result.done() or was_abandoned):
+            operation.result.set_result(entry)
+            self.schedule()
+
+    # --- hooks for migrations/legacy_replay.py --------------------------------------------------------------
+
+    def _seen_at(self, position: int) -> int:
+        """Convert a position to a value of `Entry.seen`."""
+        return position
+
+    def _position_after(self, seen: int) -> int:
+        """Convert a value of `Entry.seen` to a position."""
+        return seen
+
+    def _may_have_run_unrecorded(self, step_id: str) -> bool:
+        """Return whether a worker that kept no journal may have begun a step."""
+        return False
+
+    def _close_when_due(self, scope: Scope) -> None:
+        self._to_close.append(scope)
+
+
+def _branches_of(step_id: str) -> Iterator[str]:
+    """Yield the ids of the concurrent branches that a step is in: 03 and 03.02 for the step 03.02.01."""
+    end = step_id.find(".")
+    while end >= 0:
+        yield step_id[:end]
+        end = step_id.find(".", end + 1)

@@ -1,0 +1,180 @@
+"""What a workflow's function has asked for, and the scopes that end concurrent branches together."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import Context, copy_context
+from typing import Any, NamedTuple, TypeVar
+
+from ..._protocol.entries import Entry
+from ..options import FOREVER, Retry
+from ..signals import Cancelled
+
+Result = TypeVar("Result")
+
+
+class Place(NamedTuple):
+    """A place in a branch: before the step with this number."""
+
+    prefix: str
+    """What the ids of the branch's steps begin with."""
+    number: int
+
+    def precedes(self, step_id: str, *, in_tasks: bool = True) -> bool:
+        """Return whether a step is at this place or later in the branch, or in a branch that begins there.
+
+        Without `in_tasks`, only the first step of a task counts. An id that is derived from a child's
+        (`Branch.note_child`) has no place.
+        """
+        found = re.match(r"(\d{2,6})($|[.-])", step_id.removeprefix(self.prefix))
+        if found is None or not step_id.startswith(self.prefix):
+            return False
+        return int(found[1]) >= self.number and (in_tasks or found[2] != "-")
+
+
+class Work(NamedTuple):
+    """What a step does."""
+
+    action: Callable[[], Awaitable[Any]]
+    returns: Any = Any
+    """The annotation of its result."""
+    undo: Callable[[str, bool], Awaitable[Any]] | None = None
+    """The compensation. It gets the step's result as JSON, and whether the step has succeeded."""
+    only_waits: bool = False
+    """Whether it has no effect, so that it can be interrupted at any time."""
+    retry: Retry = FOREVER
+    timeout_s: float | None = None
+    """The timeout of each attempt."""
+    look_up: Callable[[], Awaitable[object]] | None = None
+    """Asks its barrier, without any effect. Raises Refused unless that has the step as done."""
+
+
+class _Result(asyncio.Future[Entry | None]):
+    """A future whose cancellation can be deferred. The task that awaits it then goes on waiting."""
+
+    defer_cancel: Callable[[], bool] | None = None
+
+    def cancel(self, msg: Any = None) -> bool:
+        is_deferred = not self.done() and self.defer_cancel is not None and self.defer_cancel()
+        return is_deferred or super().cancel(msg)
+
+
+class Operation:
+    """A step, call, timer, wait or lock that the function has asked for."""
+
+    def __init__(self, entry: Entry, scope: Scope, work: Work | None = None) -> None:
+        self.entry = entry
+        """Its first entry in the journal: one of `ASKED_KINDS`."""
+        self.id = entry.id
+        self.scope = scope
+        self.work = work
+        self.context: Context | None = copy_context() if work else None
+        """The context variables with which its work runs."""
+        self.result = _Result()
+        """What the function gets: the entry that ends it, or None if its scope was closed first."""
+        self.is_begun = False
+        """Whether the journal says that it has begun."""
+        self.is_recorded = False
+        """Whether its first entry is in the journal, or on its way there."""
+        self.is_running = False
+        """Whether this worker is executing it, or its outcome is on its way to the journal."""
+        self.may_have_run = False
+        """Whether an attempt may have had an effect, even if no outcome says so."""
+        self.attempts = 0
+        """How many attempts the journal has. Only a step with a limit records more than its first."""
+        self.function: Callable[..., Any] | None = None
+        """The function of a step or a transaction."""
+        self.is_recorded_at_once = False
+        """Whether its beginning is recorded although it need not wait for that."""
+        self.undo_needs_result = False
+        self.twin: Entry | None = None
+        """If it has changed places with another step: that one's outcome (`divergence.py`)."""
+
+    @property
+    def needs_record(self) -> bool:
+        """Whether it may run only once the journal says so: to be compensated, to count its attempts, or to
+        keep its id. That is the key of its barrier, which a patch could otherwise give to another step."""
+        work, has_barrier = self.work, self.entry.type in ("transaction", "post")
+        return work is None or work.undo is not None or work.retry.attempts is not None or has_barrier
+
+
+class Lock(NamedTuple):
+    """The keys that a function has asked to lock."""
+
+    keys: frozenset[str]
+    scope: Scope
+    token: int = 0
+    """Its fencing token, once it has them."""
+
+    @property
+    def is_given_up(self) -> bool:
+        return not self.token and any(scope.is_left or scope.is_closed for scope in self.scope.outwards())
+
+
+class Scope:
+    """The branches of a `gather` or `as_finished`, or the whole workflow. Once closed, it starts no step."""
+
+    def __init__(self, scope_id: str, parent: Scope | None = None, branches: tuple[str, ...] = ()) -> None:
+        self.id = scope_id
+        self.branches = branches
+        """The prefixes of the ids of its steps."""
+        self.waiting: dict[str, Operation] = {}
+        """Its operations that have no result yet."""
+        self.is_closed: bool = parent is not None and parent.is_closed
+        self.closed_at = 0
+        """The position in the journal at which it was closed."""
+        self.cause = -1
+        """The index of the branch whose failure has closed it; -1 if none has."""
+        self.is_left = False
+        """Whether the function has moved on past it. Only then may something depend on its being closed."""
+        self.timers: list[str] = []
+        """The timers that its closing has made useless."""
+        self._parent = parent
+        self._inner: dict[Scope, None] = {}
+        self._closing: asyncio.Future[None] | None = None
+        if parent is not None:
+            parent._inner[self] = None
+
+    def outwards(self) -> Iterator[Scope]:
+        """Yield this scope, and those around it."""
+        scope: Scope | None = self
+        while scope is not None:
+            yield scope
+            scope = scope._parent
+
+    def unfinished(self) -> Iterator[Operation]:
+        """Yield the operations without a result, unless their scope is closed."""
+        if not self.is_closed:
+            yield from self.waiting.values()
+            for inner in self._inner:
+                yield from inner.unfinished()
+
+    def close(self) -> Iterator[Operation]:
+        """Close it and the scopes inside it, and yield their operations that have no result."""
+        self.is_closed = True
+        if self._closing is not None and not self._closing.done():
+            self._closing.set_result(None)
+        yield from [*self.waiting.values()]
+        for inner in [*self._inner]:
+            yield from inner.close()
+
+    def forget(self) -> None:
+        """Detach it from its parent, once all its branches have ended."""
+        if self._parent is not None and not (self.waiting or self._inner):
+            self._parent._inner.pop(self, None)
+
+    async def unless_closed(self, waiting: Awaitable[Result]) -> Result:
+        """Await something that is not in the journal. Raises Cancelled if the scope is closed first."""
+        task = asyncio.ensure_future(waiting)
+        try:
+            if not self.is_closed:
+                self._closing = self._closing or asyncio.get_running_loop().create_future()
+                either: list[asyncio.Future[Any]] = [task, self._closing]
+                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if task.done():
+                return task.result()
+            raise Cancelled
+        finally:
+            task.cancel()

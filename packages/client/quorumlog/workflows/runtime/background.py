@@ -1,0 +1,105 @@
+"""The event loop, in a thread of its own, on which the blocking workers and clients of a process run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import nullcontext
+from threading import Lock
+from typing import Any, Final, TypeVar
+from weakref import WeakMethod
+
+from ...loops import start_loop
+from .completion_order import CLOCK
+from .thread_pool import may_wait_for
+from .workflow_threads import current_waiting
+
+Result = TypeVar("Result")
+
+
+_FORGETTERS: Final[set[WeakMethod[Callable[[], None]]]] = set()
+
+
+def after_fork(forget: Callable[[], None]) -> None:
+    """Call the method `forget` in each forked child, which inherits none of this process's threads.
+
+    This does not keep its object alive: a program may create a client for each request.
+    """
+    _FORGETTERS.add(WeakMethod(forget, _FORGETTERS.discard))
+
+
+def _forget_all() -> None:
+    for reference in [*_FORGETTERS]:
+        if forget := reference():
+            forget()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_forget_all)
+
+
+class _Loop:
+    """The event loop of all blocking workers in this process. Its thread lives as long as the process."""
+
+    def __init__(self) -> None:
+        self._forget()
+        after_fork(self._forget)
+
+    def _forget(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._lock = Lock()
+
+    def get(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                self._loop, _ = start_loop("workflows")
+            return self._loop
+
+
+_LOOP: Final = _Loop()
+
+
+def begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
+    """Schedule a coroutine on the workers' event loop."""
+    return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
+
+
+def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False) -> Result:
+    """Run a request on the event loop, and block until its result is there.
+
+    That of a workflow function is awaited by the function's own task, like that of an async function.
+    """
+    if waiting := current_waiting():
+        return waiting.wait(request)
+    return result(submit(request) if awaits_workflow else begin(request))
+
+
+def submit(request: Coroutine[Any, Any, Result]) -> Future[Result]:
+    """Schedule a request that awaits a workflow. A step or a branch may then block on the future."""
+    return may_wait_for(begin(_as_foreign_wait(request) if current_waiting() else request))
+
+
+async def _as_foreign_wait(request: Coroutine[Any, Any, Result]) -> Result:
+    clock = CLOCK.get()
+    with clock.foreign_wait() if clock else nullcontext():
+        return await request
+
+
+def check_no_loop() -> None:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    raise RuntimeError(
+        "this would block the event loop: use Workflows or WorkflowClient, and await its methods"
+    )
+
+
+def result(future: Future[Result], timeout_s: float | None = None) -> Result:
+    try:
+        return future.result(timeout_s)
+    except BaseException:  # such as Ctrl-C
+        future.cancel()
+        raise

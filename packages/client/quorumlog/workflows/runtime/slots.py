@@ -1,0 +1,106 @@
+"""Limits how many workflows run concurrently in a worker. Each holds a slot (a "place"), and the rest queue.
+
+A workflow that waits for a child workflow keeps its thread, but lends its slot to awaited workflows.
+Otherwise parents could hold all slots while their children are queued, which would be a deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+from ...databases import WrongUse
+
+_RUNNING: Final[ContextVar[str]] = ContextVar("workflow", default="")
+"""The id of the workflow whose function or step runs in the current context."""
+_IS_TRANSACTION: Final[ContextVar[bool]] = ContextVar("is_transaction", default=False)
+
+
+@contextmanager
+def transaction() -> Iterator[None]:
+    """Forbid waiting for a workflow in the block: it may need locks that this database transaction holds."""
+    token = _IS_TRANSACTION.set(True)
+    try:
+        yield
+    finally:
+        _IS_TRANSACTION.reset(token)
+
+
+class Places:
+    """The concurrency slots of one worker, and the queues of workflows that wait for one."""
+
+    def __init__(self, number: float) -> None:
+        self._free = number
+        """Negative while slots are lent."""
+        self._waiting: Counter[str] = Counter()
+        """The workflows that wait for others. One may wait for several."""
+        self._awaited: Counter[str] = Counter()
+        """The workflows that they wait for."""
+        self._line: dict[str, asyncio.Event] = {}
+        self._awaited_line: dict[str, asyncio.Event] = {}
+
+    @property
+    def first_in_line(self) -> str:
+        """The workflow that gets the next slot; "" if none waits for one."""
+        return next(iter(self._awaited_line or self._line), "")
+
+    @asynccontextmanager
+    async def one(self, gid: str) -> AsyncIterator[None]:
+        """Wait for a slot, and hold it while the workflow `gid` runs in this task."""
+        turn = asyncio.Event()
+        line = self._awaited_line if gid in self._awaited else self._line
+        line[gid] = turn
+        self._advance()
+        try:
+            await turn.wait()
+            _RUNNING.set(gid)
+            _IS_TRANSACTION.set(False)  # the context was copied from whoever started it
+            yield
+        finally:
+            self._line.pop(gid, None)
+            self._awaited_line.pop(gid, None)
+            self._free += turn.is_set()
+            self._advance()
+
+    @contextmanager
+    def lent(self, gid: str) -> Iterator[None]:
+        """Lend the current workflow's slot, if there is one, while it waits for the workflow `gid`."""
+        if _IS_TRANSACTION.get():
+            raise WrongUse(
+                f"it must not wait for workflow {gid}, which may need what it has locked. Run that in a step"
+                " before, such as `run.step(pack.run, ...)`"
+            )
+        waiting = _RUNNING.get()
+        if not waiting:
+            yield
+            return
+        with _counted(self._waiting, waiting), _counted(self._awaited, gid):
+            if gid in self._line:
+                self._awaited_line[gid] = self._line.pop(gid)
+            self._advance()
+            yield
+
+    def _advance(self) -> None:
+        while self._awaited_line and self._free + len(self._waiting) > 0:
+            self._admit_first(self._awaited_line)
+        while self._line and self._free > 0:
+            self._admit_first(self._line)
+
+    def _admit_first(self, line: dict[str, asyncio.Event]) -> None:
+        self._free -= 1
+        line.pop(next(iter(line))).set()
+
+
+@contextmanager
+def _counted(counter: Counter[str], gid: str) -> Iterator[None]:
+    counter[gid] += 1
+    try:
+        yield
+    finally:
+        counter[gid] -= 1
+        if not counter[gid]:
+            del counter[gid]

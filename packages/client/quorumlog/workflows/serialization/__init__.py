@@ -1,0 +1,1 @@
+"""How arguments, results and exceptions are stored, and restored."""

@@ -1,0 +1,195 @@
+"""Records why a step was refused or has failed, and restores the exception from the journal."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from ..._protocol.entries import Entry
+from ..._protocol.redaction import redact
+from ...errors import Refused, RolledBack, StepFailed
+from ...values import STANDARD_TYPES, Lost, NotStorable, from_stored, to_json, to_stored
+from ..replay.identity import look_up
+from ..signals import Cancelled, Halted
+
+TEXT_CHARACTERS_MAX: Final = 10_000
+
+# Among the attributes of a refusal.
+_TYPED: Final = "<typed>"
+"""The attributes that JSON would change: the name of each one's standard type or "", and its stored form."""
+_LOST: Final = "<lost>"
+"""The attributes that were not stored, and for which the class has a default."""
+_BASES: Final = "<bases>"
+"""The modules and names of the classes between this one and `Refused`."""
+
+
+def text_of(error: BaseException) -> str:
+    """Return the message of an error, in a form that can be stored."""
+    text = error.reason if isinstance(error, RolledBack) else str(error)
+    return text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
+
+
+def describe_bug(error: BaseException) -> str:
+    """Return the class and message of an error. For a group, those of its first member that is a bug."""
+    if isinstance(error, BaseExceptionGroup):
+        return describe_bug(min(error.exceptions, key=lambda each: reason_to_roll_back(each) is not None))
+    return f"{type(error).__name__}: {redact(text_of(error))}"
+
+
+def reason_to_roll_back(error: BaseException) -> str | None:
+    """Return the reason if an error from a workflow's function means a rollback, and None for a bug.
+
+    `asyncio.TaskGroup` wraps refusals in a group.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        reasons = [reason_to_roll_back(each) for each in error.exceptions]
+        return None if None in reasons else next(filter(None, reasons), "")
+    return text_of(error) if isinstance(error, Refused | StepFailed | RolledBack | Cancelled) else None
+
+
+def encode_class(error: Exception) -> str:
+    """Return the class of a refusal with the attributes that can be stored; "" for `Refused` itself.
+
+    Raises Halted for a class that `decode_refusal` could not find.
+    """
+    kind = type(error).__bases__[1] if isinstance(error, _RecordedMessage) else type(error)
+    if kind is Refused or not isinstance(error, Refused):
+        return ""
+    if _find(kind.__module__, kind.__qualname__) is not kind:
+        raise Halted(
+            f"a replay could not find the exception {kind.__qualname__}: define it once, in a module"
+        )
+    bases = [
+        [each.__module__, each.__qualname__]
+        for each in kind.__mro__[1:]
+        if issubclass(each, Refused) and each is not Refused
+    ]
+    return json.dumps([kind.__module__, kind.__qualname__, _encode_attributes(error) | {_BASES: bases}])
+
+
+def _encode_attributes(error: Refused) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    room = TEXT_CHARACTERS_MAX
+    for name, value in {"args": error.args, **vars(error)}.items():
+        type_name, text = _encode_attribute(name, value)
+        if not text or len(text) > room:
+            if name != "args" and hasattr(type(error), name):
+                fields.setdefault(_LOST, []).append(name)
+        elif type_name is None:
+            fields[name], room = json.loads(text), room - len(text)
+        else:
+            fields.setdefault(_TYPED, {})[name], room = [type_name, text], room - len(text)
+    return fields
+
+
+def _encode_attribute(name: str, value: Any) -> tuple[str | None, str]:
+    """Return an attribute as `_TYPED` has it, with None for the type if it is JSON, or "" for the text."""
+    with suppress(NotStorable):
+        return None, to_json(value, name, Any)
+    type_name = type(value).__name__ if type(value) in STANDARD_TYPES.values() else ""
+    with suppress(NotStorable):
+        return type_name, to_stored(value, name, STANDARD_TYPES.get(type_name, Any), is_input=True)
+    return None, ""
+
+
+def decode_refusal(entry: Entry) -> Refused:
+    """Return the exception of a refused step. Raises Halted if its class no longer exists."""
+    if not entry.error:
+        return Refused(entry.data)
+    module, name, fields = json.loads(entry.error)
+    kind = _find_nearest([(module, name), *fields.pop(_BASES)]) if _BASES in fields else _find(module, name)
+    if kind is None:
+        raise Halted(
+            f"nondeterminism: step {entry.id} raised {name}, and this code has no such subclass of Refused."
+            " A worker with the old code can resume it"
+        )
+    for key, (type_name, text) in fields.pop(_TYPED, {}).items():
+        fields[key] = from_stored(text, STANDARD_TYPES.get(type_name, Any))
+    for key in fields.pop(_LOST, ()):
+        fields[key] = Lost(f"the attribute {key} of {name} is not JSON, or too large")
+    args = tuple(fields.pop("args", [entry.data]))
+    error = _create(kind, args, fields)
+    with suppress(Exception):
+        if text_of(error) == entry.data:
+            return error
+    return _create(_with_message(kind), args, fields | {"_recorded_message": entry.data})
+
+
+def _create(kind: type[Refused], args: tuple[Any, ...], attributes: dict[str, Any]) -> Refused:
+    error = kind.__new__(kind)  # its constructor may take other arguments than it keeps
+    object.__setattr__(error, "args", args)  # it may be a frozen dataclass
+    vars(error).update(attributes)
+    return error
+
+
+class _RecordedMessage:
+    """For a refusal whose own `__str__` needs what the journal does not have."""
+
+    _recorded_message: str
+
+    def __str__(self) -> str:
+        return self._recorded_message
+
+
+def _with_message(kind: type[Refused]) -> type[Refused]:
+    """Return a subclass that has the same name, and shows the recorded message."""
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    return type(kind.__name__, (_RecordedMessage, kind), names)
+
+
+def failure_fields(error: Exception) -> dict[str, Any]:
+    """Return the fields of the entry for a step whose last attempt has ended with `error`."""
+    kind = type(error)
+    return {
+        "kind": "failed",
+        "data": redact(text_of(error)),
+        "error": f"{kind.__module__}:{kind.__qualname__}",
+        "unsure": 1,
+    }
+
+
+def decode_failure(entry: Entry) -> StepFailed:
+    """Return the exception of a step that has failed."""
+    name = entry.error.partition(":")[2].rpartition(".")[2]
+    failure = StepFailed(entry.name, entry.attempts, f"{name}: {entry.data}" if entry.data else name)
+    failure.__cause__ = _restore(look_up(entry.error), entry.data) or Exception(failure.cause)
+    return failure
+
+
+def _restore(kind: object, text: str) -> Exception | None:
+    """Return an exception of this class with only its message; None if it needs its attributes."""
+    if isinstance(kind, type) and issubclass(kind, Exception):
+        with suppress(Exception):
+            error = kind.__new__(kind)
+            error.args = (text,)
+            str(error)
+            return error
+    return None
+
+
+def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:
+    """Return the class of a refusal, or its nearest base if only the step itself defines or imports it.
+
+    A replay does not run the step. It cannot catch a class that it does not have, but it can catch a base.
+    """
+    for module, name in classes:
+        kind = _find(module, name)
+        if kind is not None or (module in sys.modules and "<locals>" not in name):
+            return kind
+    return Refused
+
+
+def _find(module: str, name: str) -> type[Refused] | None:
+    """Return the newest subclass of this name, preferably from this module. This imports nothing."""
+    found = [kind for kind in _subclasses(Refused) if kind.__qualname__ == name]
+    return max(reversed(found), key=lambda kind: kind.__module__ == module, default=None)
+
+
+def _subclasses(kind: type[Refused]) -> Iterator[type[Refused]]:
+    for subclass in kind.__subclasses__():
+        if not issubclass(subclass, _RecordedMessage):
+            yield subclass
+        yield from _subclasses(subclass)

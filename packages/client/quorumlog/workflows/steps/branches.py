@@ -1,0 +1,207 @@
+"""A branch of a workflow: the sequence of steps in one task, and their ids."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from hashlib import sha256
+from types import CoroutineType
+from typing import Any, Final, TypeVar
+
+from ..._protocol.entries import ELSEWHERE, Entry
+from ..execution.execution import Execution
+from ..introspection.tasks import WAIT_FOR_HAS_TASK, coroutine_in_wait_for, is_in_as_completed, is_in_wait_for
+from ..replay.scopes import Operation, Place, Scope, Work
+from ..runtime.context import CALLER
+from ..signals import Continued, Halted
+
+Result = TypeVar("Result")
+
+CALLS_MAX: Final = 10_000
+"""How many calls of other workflows a journal records for the function. Further ones go unrecorded."""
+
+
+class Branch:
+    """A sequence of steps in one task. Their ids count from 01, after the id of the branch itself."""
+
+    is_undo: Final = False
+
+    def __init__(
+        self, execution: Execution, scope: Scope, prefix: str = "", parent: Branch | None = None
+    ) -> None:
+        self.execution = execution
+        self.is_root = parent is None
+        self.scope = scope
+        self._prefix = prefix
+        self._count = 0
+        self._children: Counter[str] = Counter()
+        self._calls: Counter[str] = Counter()
+        self._task: asyncio.Task[Any] | None = None
+        self._around: Branch | None = None
+        """For a task of the user: the sequence from which it has taken its id."""
+        self._coroutine: CoroutineType[Any, Any, Any] | None = None
+        self._is_merged = False
+        """`asyncio.wait_for` has a task of its own only in Python 3.11. To follow a journal of that version,
+        a later one counts on its own while this coroutine runs. In the opposite case, the task is merged
+        with the sequence around it."""
+        origin = parent._current()[0] if parent else None
+        self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
+        self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
+        """Where the branches around this one go on."""
+
+    @property
+    def can_call(self) -> bool:
+        return self.execution.loop is asyncio.get_running_loop()
+
+    @property
+    def _next_place(self) -> Place:
+        return Place(self._prefix, self._count + 1)
+
+    def peek(self, ahead: int = 1) -> str:
+        """Return the id that a later step will have."""
+        return f"{self._prefix}{self._count + ahead:02}"
+
+    @property
+    def place_of_call(self) -> str:
+        """The `Entry.place` of a call that the current task makes now."""
+        return self._current()[0].peek()
+
+    def next_id(self, is_own: Callable[[Entry], bool] | None = None) -> str:
+        """Return the id of the next step. `is_own` recognizes its first entry in the journal.
+
+        A task of the user, as `asyncio.gather` creates them, takes one id from the branch that has created
+        it. Its further steps count on their own, so their ids do not depend on how the tasks interleave.
+        """
+        branch, is_new_task = self._current()
+        replay, step_id = self.execution.replay, branch.peek()
+        branch._count += 1
+        if is_new_task:
+            if is_in_as_completed(asyncio.current_task()):
+                self.execution.replay_doubt = "asyncio.as_completed may start its tasks in another order"
+            step_id = replay.id_for_task(step_id, is_own)
+            self._begin_task(step_id)
+        elif replay.recorded and not WAIT_FOR_HAS_TASK and replay.has(f"{step_id}-01"):
+            # Python 3.11 has run this step in the task of `wait_for`.
+            if (coroutine := coroutine_in_wait_for()) not in (None, branch._coroutine):
+                self._begin_task(step_id)._coroutine = coroutine
+        return step_id
+
+    def call(self, entry: Entry, key: str, work: Work) -> Operation | None:
+        """Return the operation for a call of another workflow; None if it is not to be recorded.
+
+        Its id follows from its key (`child_ids.py`).
+        """
+        execution, branch = self.execution, self._current()[0]
+        self._calls[key] += 1
+        call_id, replay = f"{self._prefix}@{key}{self._calls[key]:02}", execution.replay
+        if call_id not in replay.recorded:
+            is_past = replay.is_past(entry.name, branch._next_place, branch._outer, self.scope)
+            if is_past or replay.calls >= CALLS_MAX:
+                return None
+        if execution.is_over or (execution.has_ended and call_id not in replay.recorded):
+            return None
+        return Operation(
+            entry._replace(id=call_id, place=branch.peek(), patches=self.patches), self.scope, work
+        )
+
+    def patched(self, name: str) -> bool:
+        """Return whether this branch takes the new path of a patch. That holds for the rest of it."""
+        branch, _ = self._current()
+        replay = self.execution.replay
+        if name not in branch._patches:
+            branch._patches[name] = replay.was_patched(name, branch._next_place, branch._outer)
+            replay.patches[name] = replay.patches.get(name) or branch._patches[name]
+        return branch._patches[name]
+
+    @property
+    def patches(self) -> str:
+        """The patches that the next step records."""
+        if not (patches := self.execution.replay.patches):
+            return ""
+        own, taken = self._current()[0]._patches, (name for name, is_new in patches.items() if is_new)
+        return " ".join(name if own.get(name) else ELSEWHERE + name for name in taken)
+
+    def note_child(self, gid: str) -> Entry:
+        """Implements `callers.Caller`. A task that begins by awaiting a child derives its ids from that.
+
+        An unrecorded call does not say when its child has ended, so ids that are taken afterwards would vary.
+        """
+        branch, is_new_task = self._current()
+        entry = Entry("child", branch.peek(), name=gid, seen=self.execution.replay.seen, patches=self.patches)
+        if is_new_task:
+            name = sha256(gid.encode(errors="replace")).hexdigest()[:8]
+            branch._children[name] += 1
+            self._begin_task(f"{branch._prefix}{name}{branch._children[name]:02}")
+        return entry
+
+    def _current(self) -> tuple[Branch, bool]:
+        """Return the sequence of ids that the current task uses, and whether it is still another task's."""
+        owner, inherited = _OF_TASK.get()
+        branch = inherited if owner is self and inherited is not None else self
+        task = asyncio.current_task()
+        while (around := branch._around) is not None and branch._has_left_wait_for():
+            branch = around
+        is_new_task = task is not branch._task and not self.execution.legacy.has_run
+        if around is not None and not is_new_task and branch._had_no_task(around):
+            return around, False
+        return branch, is_new_task
+
+    def _has_left_wait_for(self) -> bool:
+        return self._coroutine is not None and self._coroutine.cr_frame is None
+
+    def _had_no_task(self, around: Branch) -> bool:
+        """Return whether this is the task of `wait_for`, and a later Python has recorded its steps."""
+        replay = self.execution.replay
+        if (
+            WAIT_FOR_HAS_TASK
+            and not self._count
+            and replay.has(around.peek())
+            and not replay.has(self.peek())
+        ):
+            self._is_merged |= is_in_wait_for(self._task, around._task)
+        return self._is_merged
+
+    def _begin_task(self, name: str) -> Branch:
+        own = Branch(self.execution, self.scope, f"{name}-", self)
+        own._task, own._around = asyncio.current_task(), self._current()[0]
+        _OF_TASK.set((self, own))
+        return own
+
+    async def run(self, function: Callable[[], Awaitable[Result]]) -> Result:
+        """Run the branch's function in the current task, and check that it leaves out no recorded step."""
+        self._task = asyncio.current_task()
+        CALLER.set(self)
+        try:
+            result = await function()
+        except Continued:
+            self._check_end("it continues as new")
+            raise
+        except Exception as error:
+            self._check_end(f"its function raises {type(error).__name__}: {error}")
+            raise
+        finally:
+            self._task = None  # its context refers to this branch
+        self._check_end("its function returns")
+        return result
+
+    def _check_end(self, instead: str) -> None:
+        if not self.execution.is_over:
+            try:
+                self.execution.replay.check_unused(self.peek(), instead)
+            except Halted as error:
+                self.execution.fail(error)
+
+    async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
+        """Implements `callers.Caller`."""
+        self.execution.awaited_children += 1
+        self.execution.progressed()
+        try:
+            return await self.scope.unless_closed(waiting)
+        finally:
+            self.execution.awaited_children -= 1
+
+
+_OF_TASK: Final[ContextVar[tuple[Branch | None, Branch | None]]] = ContextVar("branch", default=(None, None))
+"""For a task of the user: the branch whose `Run` it uses, and its own sequence of ids."""

@@ -1,0 +1,177 @@
+"""Tracks the jobs that an async step gives to executors, as with `asyncio.to_thread`.
+
+Cancelling the step does not stop such a job, and asyncio then forgets it. But a compensation must not
+overtake it. asyncio has no hook for this, so the event loop's `run_in_executor` is wrapped while a step runs.
+Calls from other code pass through unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from itertools import dropwhile
+from types import FrameType
+from typing import Any, Final, Self
+
+from ..introspection.cleanup import frames_of, pending_cleanup
+
+_JOBS: Final[ContextVar[Jobs | None]] = ContextVar("jobs", default=None)
+
+
+class Jobs:
+    """Tracks the jobs that are submitted during a `with` block, also by the tasks that it creates."""
+
+    def __init__(self, step: Callable[..., Any] | None) -> None:
+        """If the block is in the coroutine function `step`, a cancellation lets it have a job's result."""
+        self._step = step
+        self._task: asyncio.Task[Any] | None = None
+        self._jobs: dict[Future[Any], asyncio.Future[Any]] = {}
+        """Those that may be running, each with the future that the step has got for it."""
+        self._is_cancel_deferred = False
+
+    def __enter__(self) -> Self:
+        self._task, self._hook = asyncio.current_task(), _Hook.acquire(asyncio.get_running_loop())
+        self._token = _JOBS.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._task, self._is_cancel_deferred = None, False
+        self._hook.release()
+        with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in any context
+            _JOBS.reset(self._token)
+        del self._token  # it refers to the context
+
+    def unfinished(self, *, has_succeeded: bool) -> list[Future[Any]]:
+        """Return the running jobs, except those that a successful step has left running on purpose."""
+        running = ((job, result) for job, result in self._jobs.copy().items() if not job.done())
+        return [job for job, result in running if result.cancelled() or not has_succeeded]
+
+    def submit(
+        self, run_in_executor: Callable[..., Any], executor: Executor | None, function: Callable[[], Any]
+    ) -> asyncio.Future[Any]:
+        if self._is_cancel_deferred:
+            self._is_cancel_deferred = False
+            raise asyncio.CancelledError
+        if executor is None:  # the loop does not reveal its default executor, but that has threads
+            job: Future[Any] = Future()
+            result: asyncio.Future[Any] = run_in_executor(None, _run_as, job, function)
+            result.add_done_callback(lambda _: job.cancel())  # unless it has begun
+        else:
+            recorder = _Recorder(executor)
+            result = run_in_executor(recorder, function)
+            if recorder.job is None:  # a loop for tests, which uses no executors
+                return result
+            job = recorder.job
+        self._jobs[job] = result
+        job.add_done_callback(self._jobs.pop)
+        return result if self._step is None else _Deferring(result, partial(self._defer_cancel, job))
+
+    def _defer_cancel(self, job: Future[Any], result: asyncio.Future[Any]) -> bool:
+        """Let a cancellation of the step arrive at its next `await`, unless it has code to react to it."""
+        task: Any = self._task
+        if task is None or task.cancelling() != 1 or task._fut_waiter is not result:
+            return False
+        if not (job.running() or job.done()) or any(map(pending_cleanup, self._frames(task))):
+            return False
+        self._is_cancel_deferred = True
+        result.add_done_callback(self._cancel)  # after the callback that wakes the task
+        return True
+
+    def _frames(self, task: asyncio.Task[Any]) -> list[FrameType]:
+        """Return the frames inside the `with` block."""
+        assert self._step is not None
+        code = self._step.__code__
+        return [*dropwhile(lambda frame: frame.f_code is not code, frames_of(task))][1:]
+
+    def _cancel(self, _: object) -> None:
+        if self._is_cancel_deferred and self._task is not None:
+            self._is_cancel_deferred = False
+            self._task.uncancel()  # it counts as one request
+            self._task.cancel()
+
+
+async def wait_for_jobs(jobs: list[Future[Any]]) -> None:
+    await asyncio.gather(*map(asyncio.wrap_future, jobs), return_exceptions=True)
+
+
+def _run_as(job: Future[None], function: Callable[[], Any]) -> Any:
+    if not job.set_running_or_notify_cancel():
+        return None
+    try:
+        return function()
+    finally:
+        job.set_result(None)
+
+
+class _Recorder(Executor):
+    """Passes one job on to an executor, and keeps its future."""
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+        self.job: Future[Any] | None = None
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        self.job = self._executor.submit(fn, *args, **kwargs)
+        return self.job
+
+
+class _Deferring(asyncio.Future[Any]):
+    """Has the outcome of another future. If `defer` returns true, a cancellation does not reach that."""
+
+    def __init__(self, inner: asyncio.Future[Any], defer: Callable[[asyncio.Future[Any]], bool]) -> None:
+        super().__init__(loop=inner.get_loop())
+        self._inner, self._defer = inner, defer
+        inner.add_done_callback(self._copy_outcome)
+
+    def cancel(self, msg: Any = None) -> bool:
+        if self.done():
+            return False
+        if not self._defer(self):
+            self._inner.cancel(msg)
+            super().cancel(msg)
+        return True
+
+    def _copy_outcome(self, inner: asyncio.Future[Any]) -> None:
+        if inner.cancelled() or self.done():
+            super().cancel()
+        elif (error := inner.exception()) is not None:
+            self.set_exception(error)
+        else:
+            self.set_result(inner.result())
+
+
+class _Hook:
+    """Stands in for one loop's `run_in_executor`, for as long as any step runs on that loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})
+        self._replaced = self._attributes.get("run_in_executor")
+        self._original = loop.run_in_executor
+        self._users = 0
+        self._attributes["run_in_executor"] = self
+
+    @classmethod
+    def acquire(cls, loop: asyncio.AbstractEventLoop) -> _Hook:
+        current: object = loop.run_in_executor
+        hook = current if isinstance(current, _Hook) else cls(loop)
+        hook._users += 1
+        return hook
+
+    def release(self) -> None:
+        self._users -= 1
+        if not self._users and self._attributes.get("run_in_executor") is self:
+            del self._attributes["run_in_executor"]
+            if self._replaced is not None:
+                self._attributes["run_in_executor"] = self._replaced
+
+    def __call__(
+        self, executor: Executor | None, func: Callable[..., Any], *args: Any
+    ) -> asyncio.Future[Any]:
+        jobs = _JOBS.get()
+        if jobs is None or jobs._task is None or jobs._hook is not self:
+            return self._original(executor, func, *args)
+        return jobs.submit(self._original, executor, partial(func, *args))

@@ -1,0 +1,174 @@
+"""The concurrent branches of `Run.gather` and `Run.as_finished`, and how they end together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from ..replay.scopes import Scope
+from ..runtime.completion_order import CLOCK, Finished
+from ..serialization.refusals import reason_to_roll_back
+from ..signals import Cancelled, Halted
+from .branches import Branch
+
+Result = TypeVar("Result")
+Function = TypeVar("Function", bound=Callable[..., object])
+
+
+class Fork(Generic[Result]):
+    """The branches of one `gather` or `as_finished`. If one fails, the others execute no further step."""
+
+    def __init__(
+        self,
+        parent: Branch,
+        functions: Sequence[Function],
+        call: Callable[[Function, Branch], Awaitable[Result]],
+    ) -> None:
+        """`call` runs one of the user's `functions` in its branch."""
+        execution = self._execution = parent.execution
+        ids = [parent.next_id() for _ in functions]
+        try:
+            for branch_id in ids:
+                execution.replay.check_unused(branch_id, "concurrent branches begin", may_be_a_branch=True)
+        except Halted as error:
+            execution.fail(error)
+        self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
+        self.finished = Finished(len(functions))
+        """The indexes of the branches in the order in which they have ended."""
+        self.tasks: list[asyncio.Task[Result]] = []
+        for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True)):
+            branch = Branch(execution, self._scope, f"{branch_id}.", parent)
+            self.tasks.append(execution.spawn(self._run(index, partial(call, function), branch)))
+
+    async def _run(
+        self, index: int, function: Callable[[Branch], Awaitable[Result]], branch: Branch
+    ) -> Result:
+        self.finished.clocks[index].start()
+        try:
+            return await branch.run(lambda: function(branch))
+        except (Exception, BaseExceptionGroup):
+            if not self._execution.is_over:
+                self._execution.replay.close(self._scope, index)
+            raise
+        finally:
+            self.finished.put(index)
+
+    def leave(self) -> None:
+        """Let the branches execute no further step. Steps that are running finish."""
+        if not (self._scope.is_left or self._execution.is_over):
+            self._scope.is_left = True
+            self._execution.replay.close(self._scope)
+
+    async def join(self, failed: int = -1) -> tuple[Result, ...]:
+        """Wait for all branches, and return their results.
+
+        Raises the error of the branch that failed first, unless that is a refusal and another one has a bug.
+        A race has its own order, and gives the index of that branch as `failed`.
+        """
+        await self.wait()
+        errors = [asyncio.CancelledError() if task.cancelled() else task.exception() for task in self.tasks]
+        first = [errors[index] for index in (failed, self._scope.cause) if 0 <= index < len(errors)]
+        if found := [error for error in (*first, *errors) if error is not None]:
+            raise min(
+                found,
+                key=lambda error: (isinstance(error, Cancelled), reason_to_roll_back(error) is not None),
+            )
+        return tuple(task.result() for task in self.tasks)
+
+    async def wait(self) -> None:
+        clock = CLOCK.get()
+        try:
+            with clock.joining(self.finished.clocks) if clock else nullcontext():
+                await asyncio.wait(self.tasks)
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+        self._scope.is_left = True
+        self._scope.forget()
+
+    def cancel(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+
+
+class Race(AsyncGenerator[tuple[int, Result], None]):
+    """What `Run.as_finished` returns: like an async generator, but it notices when its loop is left."""
+
+    def __init__(
+        self,
+        start: Callable[[], Fork[Result]] | None,
+        next_index: Callable[[Fork[Result], set[int]], Awaitable[int]],
+    ) -> None:
+        """`start` is None if there are no branches. `next_index` picks the next to finish."""
+        self._start = start
+        self._next_index = next_index
+        self._fork: Fork[Result] | None = None
+        self._left: set[int] = set()
+        self._loop = asyncio.get_running_loop()
+        self._is_closed = False
+
+    def __aiter__(self) -> Any:
+        return _Loop(self)
+
+    async def asend(self, value: None) -> tuple[int, Result]:
+        if self._is_closed or self._start is None:
+            if self._left:
+                raise RuntimeError("the loop over as_finished was left, which has ended its branches")
+            raise StopAsyncIteration
+        if self._fork is None:
+            self._fork = self._start()
+            self._left = {*range(len(self._fork.tasks))}
+        fork = self._fork
+        if not self._left:
+            await self.aclose()
+            raise StopAsyncIteration
+        try:
+            index = await self._next_index(fork, self._left)
+            self._left.remove(index)
+            task = fork.tasks[index]
+            if not task.done():  # in a replay
+                await asyncio.wait([task])
+            if task.cancelled() or task.exception() is not None:
+                self._is_closed, self._left = True, set()
+                await fork.join(index)
+            return index, task.result()
+        except asyncio.CancelledError:
+            self._is_closed = True
+            fork.cancel()
+            raise
+
+    async def athrow(self, typ: Any, val: Any = None, tb: Any = None) -> Any:
+        await self.aclose()
+        raise typ
+
+    async def aclose(self) -> None:
+        """Leave the race, and wait for the steps that are running."""
+        self.leave()
+        self._left = set()
+        if self._fork is not None:
+            await self._fork.wait()
+
+    def leave(self) -> None:
+        self._is_closed = True
+        with suppress(RuntimeError):  # the garbage collector may call this in any thread
+            if self._fork is not None and self._left and asyncio.get_running_loop() is self._loop:
+                self._fork.leave()
+
+    def __del__(self) -> None:
+        self.leave()
+
+
+class _Loop(AsyncIterator[tuple[int, Result]]):
+    """Only the `async for` statement refers to this, so it is finalized as soon as that ends in any way."""
+
+    def __init__(self, race: Race[Result]) -> None:
+        self._race = race
+
+    def __anext__(self) -> Awaitable[tuple[int, Result]]:
+        return self._race.asend(None)
+
+    def __del__(self) -> None:
+        self._race.leave()

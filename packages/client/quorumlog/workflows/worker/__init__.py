@@ -1,0 +1,1 @@
+"""A worker: its lease, the workflows that it owns, and their suspension."""

@@ -1,0 +1,123 @@
+"""Suspends workflows that only wait, so that they cost their worker nothing.
+
+A suspended workflow has no owner. When its timer, message, lock or child is there, any worker replays it. For
+its function, that is like a crash and a restart. So one whose result that might change stays in memory
+(`suspension_safety.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from contextvars import Context
+from math import inf
+from typing import Final
+
+from ..execution.execution import Execution
+from ..introspection.external_waits import with_foreign_waits
+from .suspension_safety import doubts_about
+
+SWEEP_S: Final = 0.2
+"""A workflow counts as waiting once it has been so for about this long."""
+WAITING_MAX: Final = 200
+"""If a worker has more waiting workflows, it suspends the oldest early."""
+DOUBLING_ENTRIES: Final = 1_000
+"""A replay takes longer with each entry. So with this many, the next timer must be twice as far away."""
+OUTSIDE_S_MAX: Final = 5.0
+"""A function that has spent this long between two steps stays in memory. Each replay would take as long."""
+
+logger = logging.getLogger("quorumlog.workflows")
+
+
+class Suspender:
+    """Tracks which workflows of a worker are working, and suspends those that have waited for `after_s`."""
+
+    def __init__(self, after_s: float) -> None:
+        self._after_s = after_s
+        self._loop = asyncio.get_running_loop()
+        self._changed: dict[Execution, None] = {}
+        """Those that have made progress since the last sweep."""
+        self._working: dict[Execution, float] = {}
+        """Those that do more than wait: since when each is between two steps, or infinity."""
+        self._waiting: OrderedDict[Execution, float] = OrderedDict()
+        """The candidates, oldest first: since when each waits."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_s = inf
+
+    @property
+    def working(self) -> int:
+        """How many workflows do more than wait."""
+        return len(self._changed) + len(self._working)
+
+    @property
+    def excess(self) -> int:
+        """How many waiting workflows are about to be suspended because there are too many."""
+        return max(0, len(self._waiting) - WAITING_MAX)
+
+    def note_progress(self, execution: Execution) -> None:
+        if execution not in self._changed:
+            now_s = self._loop.time()
+            if now_s > self._working.get(execution, inf) + OUTSIDE_S_MAX:
+                execution.may_suspend = False
+            self.forget(execution)
+            self._changed[execution] = None
+            self._sweep_at(now_s + SWEEP_S)
+
+    def forget(self, execution: Execution) -> None:
+        self._changed.pop(execution, None)
+        self._working.pop(execution, None)
+        self._waiting.pop(execution, None)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _sweep_at(self, time_s: float) -> None:
+        if time_s < self._timer_s:
+            self.close()
+            self._timer, self._timer_s = self._loop.call_at(time_s, self._sweep, context=Context()), time_s
+
+    def _sweep(self) -> None:
+        now_s, self._timer_s = max(self._loop.time(), self._timer_s), inf
+        self._suspend_due(now_s)
+        changed, self._changed = self._changed, {}
+        for execution in changed:
+            if not execution.is_waiting:
+                self._working[execution] = now_s if execution.is_between_steps else inf
+            elif execution.may_suspend and self._after_s < inf:
+                self._waiting[execution] = now_s
+        if len(self._waiting) > WAITING_MAX:
+            self._sweep_at(now_s + SWEEP_S)
+        elif self._waiting:
+            since_s = next(iter(self._waiting.values()))
+            self._sweep_at(max(since_s + self._after_s, now_s + SWEEP_S))
+
+    def _suspend_due(self, now_s: float) -> None:
+        due: dict[Execution, None] = {}
+        while self._waiting:
+            execution, since_s = next(iter(self._waiting.items()))
+            if now_s < since_s + self._after_s and len(self._waiting) <= WAITING_MAX:
+                break
+            del self._waiting[execution]
+            if self._is_suspendable(execution):
+                due[execution] = None
+        if due:
+            self._suspend_or_keep(due)
+
+    def _suspend_or_keep(self, due: dict[Execution, None]) -> None:
+        for execution in with_foreign_waits(due.keys()):
+            execution.may_suspend = False  # also afterwards: a replay would wait for that again
+            del due[execution]
+        doubts = doubts_about({each for each in due if not (each.definition and each.definition.may_suspend)})
+        for execution in due:
+            if execution in doubts:
+                logger.debug("workflow %s stays in memory: %s", execution.gid, doubts[execution])
+            else:
+                execution.suspend()
+
+    def _is_suspendable(self, execution: Execution) -> bool:
+        return execution.is_waiting and execution.can_suspend and not self._wakes_soon(execution)
+
+    def _wakes_soon(self, execution: Execution) -> bool:
+        return execution.journal.timer_s < self._after_s * (1 + execution.journal.seen / DOUBLING_ENTRIES)

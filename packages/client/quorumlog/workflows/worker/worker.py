@@ -1,0 +1,404 @@
+"""One start of a worker: its lease, and the workflows that it owns.
+
+The worker sends a heartbeat about every second, as a long poll. The response has hints: workflows that are
+free, or that have changed. The worker acts on a hint by asking the coordinator, which decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import Counter
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from math import inf
+from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from ..._protocol.backoff import backoff_s
+from ..._protocol.entries import FORMAT
+from ..._protocol.release import RELEASE
+from ..._protocol.trace_context import read_trace
+from ...errors import Rejected, TransactionError
+from ...tracing import resume_trace
+from ...values import result_type
+from ..calls.results import take_turns
+from ..calls.service_client import ServiceClient
+from ..execution.execution import Execution
+from ..journal.connection import AccessDenied, Answer, Home, Restored, Transport
+from ..journal.journal import Ended
+from ..options import Definition
+from ..run import Run
+from ..runtime.environment import World
+from ..serialization.arguments import decode_arguments
+from ..signals import Cancelled, Gone, Halted
+from ..steps.branches import Branch
+from .suspension import Suspender
+
+HEARTBEAT_INTERVAL_S: Final = 1.0
+POLL_DELAY_S: Final = 0.05
+"""The delay between two heartbeats, which return as soon as there are hints, unless those brought work."""
+STABLE_S_MAX: Final = 5.0
+"""A worker takes suspects only once it has been up for this long, or for its heartbeat timeout. If workers
+die sooner even without them, something else kills them."""
+PROBATION_S_MAX: Final = 60.0
+"""How long other suspects wait for one whose step is still running."""
+GRACE_S: Final = 3.0
+RUNNING_MAX: Final = 1_000
+BACKLOG_MAX: Final = 256
+CLAIMS_MIN: Final = 16
+"""While so many workflows wait for the coordinator or for their suspension, a heartbeat asks for only a few
+more. They would not run any sooner, and each takes about 25 KB."""
+SUSPEND_AFTER_S: Final = 10.0
+CANCEL_S_MAX: Final = 1.0
+"""How long cancelled steps get to end, after the grace period of a shutdown."""
+FULL_S: Final = 10.0
+"""A workflow needs attention once it has been first in line for this long, while all threads only wait."""
+
+_FULL: Final = (
+    "it cannot begin: all threads of its worker are taken by waiting workflows that stay in memory, {number}"
+    " of them of the function {function}. Declare that with suspend=True if a restart does it no harm, or"
+    " move the wait out of its `try` or `with`. The worker logs the reasons at the level DEBUG"
+)
+
+logger = logging.getLogger("quorumlog.workflows")
+
+
+class Settings(NamedTuple):
+    """What all starts of a worker have in common."""
+
+    service: str
+    functions: Mapping[str, Definition]
+    patience_s: float
+    attempts_max: int
+    home: Home
+    """Identifies the cluster."""
+    grace_s: float = GRACE_S
+    running_max: int = RUNNING_MAX
+    suspend_after_s: float = SUSPEND_AFTER_S
+    threads_max: float = inf
+    """How many of its workflows may have begun, if each needs a thread."""
+    hide_values: Mapping[str, bool] = {}
+    """For the functions that state it. The name "" stands for all others."""
+
+
+class Worker(ServiceClient):
+    """Runs workflows from `open` until `close`."""
+
+    execution_class = Execution
+
+    def __init__(self, settings: Settings, transport: Transport, world: World, context: Context) -> None:
+        """Every workflow runs with a copy of `context`, since a replay would not have its caller's."""
+        super().__init__(settings.service, transport, settings.home, context, settings.threads_max)
+        self.world = world
+        self.executions: dict[str, Execution] = {}
+        self._settings = settings
+        self._suspender = Suspender(settings.suspend_after_s)
+        self._executing: dict[str, asyncio.Task[None]] = {}
+        self._overdue: WeakValueDictionary[str, Execution] = WeakValueDictionary()
+        """Executions that are over, while their attempts that have timed out keep them in memory."""
+        self._claiming: set[str] = set()
+        self._suspects: list[str] = []
+        self._on_probation = ""
+        self._stable_at = asyncio.get_running_loop().time() + min(settings.patience_s, STABLE_S_MAX)
+        self._is_leaving = False
+        self._first_in_line = "", 0.0
+        """The workflow that gets the next thread, and since when it is that."""
+
+    # --- the life cycle -------------------------------------------------------------------------------------
+
+    async def open(self) -> None:
+        """Take a lease, without which the worker would lose its workflows. Raises TransactionError."""
+        self._hear(await self._heartbeat(0, []))
+        self._spawn(self._send_heartbeats())
+
+    async def close(self) -> None:
+        """Give running steps a grace period, and leave the unfinished workflows to other workers."""
+        self._is_leaving = True
+        for execution in self.executions.values():
+            execution.leave()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._settings.grace_s):
+                    while any(execution.is_busy for execution in self.executions.values()):  # noqa: ASYNC110
+                        await asyncio.sleep(POLL_DELAY_S)
+        finally:  # also if a second Ctrl-C cancels this
+            await self._leave()
+
+    async def _leave(self) -> None:
+        self.is_closed = True
+        steps = [task for execution in self.executions.values() for task in execution.steps]
+        for execution in [*self.executions.values()]:
+            execution.abandon()
+        await super().close()
+        self._suspender.close()
+        if ending := [*self._tasks, *steps]:
+            _, left = await asyncio.wait(ending, timeout=CANCEL_S_MAX)
+            if left:  # a function in a thread may never end
+                logger.warning("%d steps are abandoned at shutdown, and will be retried", len(left))
+            for task in left:
+                task.cancel()  # a second cancellation abandons the thread
+        with suppress(TransactionError, TimeoutError):  # the lease would also expire
+            async with asyncio.timeout(CANCEL_S_MAX):
+                await self.connection.request("leave", {})
+
+    # --- heartbeats -----------------------------------------------------------------------------------------
+
+    async def _send_heartbeats(self) -> None:
+        loop = asyncio.get_running_loop()
+        interval_s = min(HEARTBEAT_INTERVAL_S, self._settings.patience_s / 4)
+        check_at, last_problem, accepted_s = 0.0, "", loop.time()
+        while True:
+            own, claims = [], []
+            if loop.time() >= check_at:  # an operator may have stopped a workflow that waits or hangs
+                check_at = loop.time() + HEARTBEAT_INTERVAL_S
+                old_s = loop.time() - HEARTBEAT_INTERVAL_S
+                own = [gid for gid in take_turns(self.executions) if self.executions[gid].began_s < old_s]
+                self._flag_if_full(loop.time())
+            try:
+                claims = self._hear(await self._heartbeat(interval_s, own))
+                last_problem, accepted_s = "", loop.time()
+            except Restored:
+                logger.warning("the cluster was restored from a backup, so this worker replays its workflows")
+                for execution in [*self.executions.values()]:
+                    execution.abandon()
+            except Rejected as error:  # of its token or its release: an operator must act
+                refused = "the token of this worker" if isinstance(error, AccessDenied) else "this worker"
+                if last_problem != (last_problem := f"the coordinator refuses {refused}: {error}"):
+                    logger.error("%s", last_problem)
+                if loop.time() - accepted_s > self._settings.patience_s:  # the lease has expired
+                    self._results.fail(last_problem)
+                await asyncio.sleep(interval_s)
+            except TransactionError as error:
+                if last_problem != (last_problem := str(error)):
+                    logger.warning("the heartbeat to the coordinator failed: %s", error)
+                await asyncio.sleep(interval_s / 4)
+            except Exception:
+                logger.exception("unexpected error in the heartbeat loop")
+                await asyncio.sleep(interval_s)
+            if not await _any_granted(claims, interval_s / 4):
+                await asyncio.sleep(POLL_DELAY_S)
+
+    async def _heartbeat(self, wait_s: float, own: list[str]) -> Answer:
+        """Also announce the host and the functions, and how many more workflows this worker wants."""
+        settings, capacity = self._settings, 0 if self._is_leaving else self._capacity()
+        if not capacity:  # there may soon be room
+            wait_s = min(wait_s, POLL_DELAY_S)
+        body = {
+            "patience_ms": round(settings.patience_s * 1000),
+            "wait_ms": round(wait_s * 1000),
+            "own": own,
+            "functions": {name: each.limits for name, each in settings.functions.items()},
+            "capacity": capacity,
+            "release": RELEASE,
+            "format": FORMAT,
+            "host": socket.gethostname(),
+        }
+        if settings.hide_values:
+            body["hide_values"] = settings.hide_values
+        news = await self.connection.heartbeat(body)
+        gone = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
+        return {**news, "changed": [gid for gid in news["changed"] if gid not in gone]}
+
+    def _capacity(self) -> int:
+        room = self._settings.running_max - self._suspender.working - len(self._claiming)
+        backlog = self.connection.backlog + self._suspender.excess
+        return int(max(0, min(room, max(BACKLOG_MAX - backlog, CLAIMS_MIN))))
+
+    def _flag_if_full(self, now_s: float) -> None:
+        """Report it if waiting workflows keep the others from getting a thread."""
+        gid = self._places.first_in_line
+        if gid != self._first_in_line[0]:
+            self._first_in_line = gid, now_s
+        elif gid in self.executions and now_s >= self._first_in_line[1] + FULL_S:
+            holders = [each for each in self.executions.values() if each.definition is not None]
+            if holders and all(each.is_waiting for each in holders):
+                [(function, number)] = Counter(each.claimed["function"] for each in holders).most_common(1)
+                attention = _FULL.format(number=number, function=function)
+                logger.error("workflow %s needs attention: %s", gid, attention)
+                self.executions[gid].health.flag("full", attention)
+                self._first_in_line = gid, inf
+
+    def _hear(self, news: Answer) -> list[asyncio.Task[bool]]:
+        """Act on hints, and return the new claims of free workflows."""
+        for gid in news["changed"]:
+            execution = self.executions.get(gid)
+            if execution is None or execution.journal.is_closed:
+                self._claim(gid)
+            else:
+                execution.journal.refresh()
+        claims = [claim for gid in news["free"] if (claim := self._claim(gid))]
+        if asyncio.get_running_loop().time() >= self._stable_at:
+            self._suspects = news["suspects"][::-1]
+            self._try_a_suspect()
+        return claims
+
+    # --- claims ---------------------------------------------------------------------------------------------
+
+    def _claim(self, gid: str, *, is_suspect: bool = False) -> asyncio.Task[bool] | None:
+        """Ask for a workflow, unless that is under way. The task returns whether this worker has got it.
+
+        If the answer is lost, a later hint names the workflow again.
+        """
+
+        async def claim() -> bool:
+            try:
+                with suppress(TransactionError):
+                    self._accept(
+                        gid, await self.connection.command(gid, {"do": "claim", "suspect": is_suspect})
+                    )
+            finally:
+                self._claiming.remove(gid)
+                if gid not in self.executions:
+                    self._end_probation(gid)
+            return gid in self.executions
+
+        if gid in self._claiming or self._is_leaving:
+            return None
+        self._claiming.add(gid)
+        return self._spawn(claim())
+
+    def _try_a_suspect(self) -> None:
+        """Run suspects one at a time, so that the one that kills its workers takes no other suspect along."""
+        while self._suspects and not self._on_probation:
+            gid = self._suspects.pop()
+            if gid not in self._claiming and gid not in self.executions:
+                self._on_probation = gid
+                self._claim(gid, is_suspect=True)
+
+    def _end_probation(self, gid: str) -> None:
+        if self._on_probation == gid:
+            self._on_probation = ""
+            self._try_a_suspect()
+
+    def _accept(self, gid: str, answer: Answer) -> None:
+        """Run a workflow if the answer is a claim that this worker does not use yet."""
+        earlier = self.executions.get(gid)
+        if answer["is"] != "claimed" or self.is_closed:
+            return
+        if earlier is not None:
+            if earlier.claimed["claim"] == answer["claim"] and not earlier.journal.is_closed:
+                return
+            earlier.abandon()
+        execution = self.execution_class(
+            gid, answer, self.connection, self.world, self._settings.attempts_max
+        )
+        execution.home, execution.on_progress = self.home, self._suspender.note_progress
+        self._suspender.note_progress(execution)
+        if self._is_leaving:
+            execution.leave()
+        if self._on_probation == gid:
+            execution.health.on_healthy = partial(self._end_probation, gid)
+            asyncio.get_running_loop().call_later(
+                PROBATION_S_MAX if answer["expiries"] else 0, self._end_probation, gid
+            )
+        self.executions[gid] = execution
+        self._executing[gid] = self._spawn(self._execute(execution, self._executing.get(gid)))
+
+    async def _execute(self, execution: Execution, earlier: asyncio.Task[None] | None) -> None:
+        gid = execution.gid
+        outcome: Ended | Exception | None = None
+        resume_trace(read_trace(execution.claimed))
+        try:
+            await execution.open()
+            if earlier is not None:  # its steps in threads end first
+                await asyncio.wait([earlier])
+            self._inherit_overdue(execution)
+            async with self._places.one(gid):
+                execution.health.flag("full", "")
+                outcome = await self._run(execution)
+        except Gone:
+            if steps := [each.task for each in execution.running.values()]:
+                await asyncio.wait(steps)
+        except Exception as error:
+            outcome = error
+        finally:
+            execution.abandon()
+            self._suspender.forget(execution)
+            for task in execution.steps:  # one in a thread outlives its execution
+                self._track(task)
+            if execution.overdue:
+                self._overdue[gid] = execution
+            if self.executions.get(gid) is execution:
+                del self.executions[gid], self._executing[gid]
+                self._results.wake(gid, outcome)
+                self._end_probation(gid)
+        if outcome is None and not (execution.is_suspending or gid in self.executions):
+            self._claim(gid)  # it continues as new, or it still counts as this worker's after a restore
+
+    def _inherit_overdue(self, execution: Execution) -> None:
+        """A rollback must also wait for the attempts that have timed out here under an earlier claim."""
+        earlier = self._overdue.get(execution.gid)
+        if earlier is not None and earlier.claimed.get("generation") == execution.claimed.get("generation"):
+            for attempt, name in earlier.overdue.items():
+                execution.note_overdue(attempt, name)
+
+    def _run(self, execution: Execution) -> Awaitable[Ended]:
+        claimed = execution.claimed
+        definition = execution.definition = self._settings.functions.get(claimed["function"])
+        function = execution.function = definition.function if definition else None
+        execution.may_suspend = definition is not None and definition.may_suspend is not False
+        execution.hides_values = self._settings.hide_values.get(claimed["function"], False)
+
+        async def call() -> Any:
+            if function is None:
+                execution.fail(Halted(f"this worker has no workflow called {claimed['function']}"))
+            try:
+                args, kwargs = decode_arguments(function, claimed["arguments"])
+            except (TypeError, ValueError) as error:
+                if execution.replay.has_rollback and execution.replay.is_blank:  # nothing to compensate
+                    raise Cancelled from None
+                execution.fail(Halted(f"an argument that it was started with is {error}"))
+            execution.arguments = (*args, *kwargs.values())
+            branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
+            return await branch.run(lambda: function(Run(branch), *args, **kwargs))
+
+        return execution.run(call, result_type(function or call), partial(self._cancel_child, execution.gid))
+
+    # --- children -------------------------------------------------------------------------------------------
+
+    async def _cancel_child(self, parent: str, gid: str) -> Ended:
+        """Roll back a child workflow, and wait until it has ended. Its result is left out."""
+        retries, last_problem = 0, ""
+        while True:
+            try:
+                answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
+                if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
+                    over = Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
+                    return over._replace(
+                        is_rolled_back=bool(answer.get("rolled_back")),
+                        may_be_committed=answer.get("may_be_committed"),
+                        is_missing=bool(answer.get("missing")),
+                    )
+                self.refresh(gid)
+                with self._places.lent(gid):
+                    if ended := await self.wait(gid):
+                        return ended
+            except Exception as error:  # the coordinator is down, or the child has halted and needs attention
+                if last_problem != (last_problem := str(error)):
+                    logger.warning(
+                        "the rollback of workflow %s waits for its child %s: %s", parent, gid, error
+                    )
+            await asyncio.sleep(backoff_s(retries, first_s=0.01, max_s=5))
+            retries += 1
+
+    def refresh(self, gid: str) -> None:
+        if gid in self.executions:
+            self.executions[gid].journal.refresh()
+
+    def _runs_here(self, gid: str) -> bool:
+        return gid in self.executions
+
+
+async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -> bool:
+    """Wait for the answers to claims. Until then, a heartbeat would only bring the same hints."""
+    done, _ = await asyncio.wait(claims, timeout=timeout_s) if claims else ((), ())
+    return any(not claim.cancelled() and claim.result() for claim in done)
+
+
+def _prefix(generation: int) -> str:
+    """Return the prefix of step ids. A barrier must tell the runs of `continue_as_new` apart."""
+    return f"g{generation}-" if generation else ""
