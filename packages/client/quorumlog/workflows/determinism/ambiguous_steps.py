@@ -21,7 +21,7 @@ _ALIKE: Final = (
 )
 
 
-class Lookalikes:
+class AmbiguousSteps:
     """The hidden inputs of the steps that one execution has asked for."""
 
     def __init__(self) -> None:

@@ -16,11 +16,10 @@ from copy import copy
 from datetime import timedelta
 from functools import cached_property, lru_cache
 from hashlib import sha256
-from inspect import unwrap
-from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from ..._protocol.entries import FINGERPRINT_START
+from ..introspection.functions import literals_in
 from ..introspection.shared_state import nonlocal_names, shared_among
 from ..migrations.digests import Digest
 from .inputs import Description, Input, Value, bound_inputs
@@ -156,8 +155,7 @@ class Inputs:
             return True
         if issubclass(value.kind, float | timedelta) or _NO_SECRET.search(value.text):
             return False
-        code = getattr(unwrap(self._workflow), "__code__", None)
-        return value.text not in _literals(code) and value.text not in self.journal
+        return value.text not in literals_in(self._workflow) and value.text not in self.journal
 
     def has_in_journal(self, hashes: Container[str]) -> bool:
         """Return whether one of the hashes is that of a value in the journal."""
@@ -185,16 +183,6 @@ def texts_in(data: str) -> Iterator[str]:
     """Yield the strings and numbers in JSON."""
     for text, number in _JSON_SCALAR.findall(data):
         yield json.loads(f'"{text}"', strict=False) if "\\" in text else text or number
-
-
-@lru_cache(1_024)
-def _literals(code: CodeType | None) -> frozenset[str]:
-    """Return the strings and numbers that are written out in a function."""
-    pending: list[object] = [code]
-    for each in pending:
-        pending += each.co_consts if isinstance(each, CodeType) else ()
-        pending += each if isinstance(each, tuple | frozenset) else ()
-    return frozenset(str(each) for each in pending if isinstance(each, str | int))
 
 
 @lru_cache(1_024)

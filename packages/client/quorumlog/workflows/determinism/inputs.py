@@ -22,7 +22,6 @@ from contextlib import suppress
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import blake2s
-from inspect import unwrap
 from itertools import chain, compress, repeat
 from numbers import Number
 from operator import attrgetter, is_not, itemgetter, methodcaller
@@ -31,6 +30,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from ..._protocol.redaction import is_credential_name
 from ...values import parameters_of
+from ..introspection.functions import closure_of, positional_defaults, unwrap
 from ..introspection.shared_state import package_of
 from ..serialization.fields import field_names, has_default
 
@@ -328,12 +328,8 @@ def bound_inputs(function: Any) -> Iterator[Input]:
     elif hasattr(function, "__wrapped__"):
         yield from bound_inputs(unwrap(function))
     elif "<locals>" in function.__qualname__:
-        code, defaults = function.__code__, function.__defaults__ or ()
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # it has no value yet
-                yield Input(name, name, cell.cell_contents, cell)
-        named = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)
-        for name, value in (*named, *(function.__kwdefaults__ or {}).items()):  # as in `lambda x=x: ...`
+        yield from (Input(name, name, value, cell) for name, value, cell in closure_of(function))
+        for name, value in (*positional_defaults(function), *(function.__kwdefaults__ or {}).items()):
             yield Input(name, name, value)
 
 

@@ -30,7 +30,7 @@ from ..._protocol.redaction import redact
 from ..._protocol.state import BARRIERS
 from ...errors import NeedsAttention
 from ...values import InvalidValue, NotStorable, from_json_strict, to_stored
-from ..determinism.ambiguous_steps import Lookalikes
+from ..determinism.ambiguous_steps import AmbiguousSteps
 from ..determinism.child_ids import ChildIds
 from ..determinism.divergence import Divergence
 from ..determinism.fingerprints import Inputs, JournalValues
@@ -156,7 +156,7 @@ class Execution:
         self.child_ids: ChildIds | None = None
         """Both only if there is a journal to replay."""
         self.journal_values = JournalValues(gid, claimed.get("arguments", "[[], {}]"))
-        self._lookalikes: Lookalikes | None = Lookalikes()
+        self._ambiguous_steps: AmbiguousSteps | None = AmbiguousSteps()
         """None once an operator has accepted a difference."""
         self._old_workers = OldWorkers()
         self._undone: set[str] = set()
@@ -213,7 +213,7 @@ class Execution:
             self.children.receive(recorded)
             self.divergence = Divergence(recorded)
             if any((entry.kind, entry.type) == ("retry", ACCEPT) for entry in recorded):
-                self._lookalikes = None
+                self._ambiguous_steps = None
             self.child_ids = ChildIds(recorded, self.gid)
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
@@ -428,7 +428,7 @@ class Execution:
         self._stop_function()
         if self._is_open:
             self.replay.discard()
-            self._lookalikes = None
+            self._ambiguous_steps = None
             if self.divergence:
                 self.divergence.discard()
         self.progressed()
@@ -723,8 +723,8 @@ class Execution:
         is_ending = self.divergence is not None and (replay.has_rollback or self.actions.rewind is not None)
         if self.divergence:
             self.divergence.check(step, inputs, replay.patches, is_ending=is_ending)
-        if self._lookalikes:
-            self._lookalikes.add(entry, inputs, is_new=not (step.is_recorded or is_ending))
+        if self._ambiguous_steps:
+            self._ambiguous_steps.add(entry, inputs, is_new=not (step.is_recorded or is_ending))
 
     def compare_call(self, call: Entry, recorded: Entry | None, inputs: Inputs, *, is_new: bool) -> None:
         """Compare the data of a call of another workflow, as that of a step. Raises Halted."""

@@ -6,16 +6,16 @@ State is shared if a function's global variables or its closure lead to it, as i
 from __future__ import annotations
 
 import gc
-import inspect
 import sys
 import sysconfig
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
 from contextvars import copy_context
 from functools import cache, lru_cache
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any, Final
+
+from .functions import closure_of, globals_of, unwrap
 
 VISITS_MAX: Final = 100_000
 """Objects that one search looks at, nearest first, and data before code. It blocks the event loop."""
@@ -36,30 +36,21 @@ def package_of(module: object) -> str:
     return str(module).partition(".")[0]
 
 
-def nonlocal_ids(workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> set[int]:
-    """Return the ids of the workflow's closure, and of the global variables of its module and the step's."""
-    found = {*map(id, _globals(workflow).values()), *map(id, _globals(step).values())}
-    for cell in getattr(_unwrap(workflow), "__closure__", None) or ():
-        with suppress(ValueError):  # an empty one
-            found |= {id(cell), id(cell.cell_contents)}
-    return found
-
-
 def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> dict[int, str]:
     """Return by their ids the objects of the program that are quick to find, each with its variable's name.
 
     Those are the globals of the two functions, the workflow's closure, and the closures of functions in that.
     """
-    found = {id(value): name for each in (step, workflow) for name, value in [*_globals(each).items()]}
-    functions = [_unwrap(workflow)]
+    found: dict[int, str] = {}
+    for variables in (globals_of(step).copy(), globals_of(workflow).copy()):
+        found.update(zip(map(id, variables.values()), variables, strict=True))
+    functions = [unwrap(workflow)]
     for function in functions:
-        for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
-            with suppress(ValueError):  # an empty one
-                if id(cell) not in found:
-                    value, name = cell.cell_contents, function.__code__.co_freevars[index]
-                    found[id(cell)] = name
-                    found.setdefault(id(value), name)
-                    functions += [value] if type(value) is FunctionType else []
+        for name, value, cell in closure_of(function):
+            if id(cell) not in found:
+                found[id(cell)] = name
+                found.setdefault(id(value), name)
+                functions += [value] if type(value) is FunctionType else []
     return found
 
 
@@ -67,15 +58,15 @@ class Surroundings:
     """What is quickly known of the code around a step."""
 
     def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> None:
-        self._workflow, self._modules = workflow, (_globals(workflow), _globals(step))
+        self._workflow, self._modules = workflow, (globals_of(workflow), globals_of(step))
         self.packages = frozenset([package_of(self._modules[0].get("__name__"))])
         """Those that count as the application's, even if it is installed like a library."""
-        self.shared_ids = nonlocal_ids(workflow, step)
+        self.shared_ids = {*nonlocal_names(workflow, step)}
         """The ids of some shared objects."""
 
     def widen(self) -> None:
         """Add the attributes of those objects, as in `app.catalog`."""
-        workflow = _unwrap(self._workflow)
+        workflow = unwrap(self._workflow)
         level = [
             getattr(workflow, "__self__", None),
             *(each for one in self._modules for each in one.values()),
@@ -117,7 +108,7 @@ def shared_among(
 
     Of a step, only the module counts, since its closure has the workflow's local variables.
     """
-    modules = [*map(_globals, (*workflows, *steps))]
+    modules = [*map(globals_of, (*workflows, *steps))]
     own = {package_of(each.get("__name__")) for each in modules}
     wanted, visited = set(ids), set[int]()
     data, code = deque[object]((*workflows, *modules)), deque[object]()  # code leads everywhere, so it waits
@@ -154,11 +145,3 @@ def _is_installed(module: str) -> bool:
     if package_of(module) in sys.stdlib_module_names or package_of(module) == "quorumlog":
         return True
     return str(getattr(sys.modules.get(module), "__file__", "")).startswith(_INSTALLED)
-
-
-def _unwrap(function: Any) -> Any:
-    return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
-
-
-def _globals(function: object) -> dict[str, Any]:
-    return getattr(_unwrap(function), "__globals__", {})

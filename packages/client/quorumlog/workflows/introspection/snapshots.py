@@ -11,7 +11,6 @@ import dataclasses
 import gc
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
 from functools import lru_cache, partial
@@ -24,6 +23,7 @@ from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorTyp
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from uuid import UUID
 
+from .functions import bound_to
 from .shared_state import Surroundings, is_library, package_of
 
 SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
@@ -271,20 +271,6 @@ def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool
     return isinstance(function, FunctionType) and SCALARS.issuperset(
         map(type, (*bound_to(function), *arguments))
     )
-
-
-def bound_to(function: Any) -> Sequence[Any]:
-    """Return what a callable, or a cell of its closure, gives it access to."""
-    if isinstance(function, FunctionType):
-        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
-        return [*(function.__closure__ or ()), *defaults]
-    if isinstance(function, partial):
-        return [function.func, *function.args, *function.keywords.values()]
-    if isinstance(function, CellType):
-        with suppress(ValueError):  # an empty one
-            return [function.cell_contents]
-        return []
-    return [function.__self__, getattr(function, "__func__", None)]
 
 
 def _without(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:

@@ -25,6 +25,7 @@ from uuid import UUID
 
 from ..._protocol.redaction import is_secret_name
 from ...values import is_model, parameters_of
+from ..introspection.functions import closure_of, positional_defaults
 from ..serialization.fields import field_names, has_default
 
 Field: TypeAlias = tuple[type, str]
@@ -141,13 +142,8 @@ def bound_arguments(function: Any) -> Iterator[tuple[str, Any]]:
         yield from zip(parameters_of(function.func).names, function.args, strict=False)
         yield from function.keywords.items()
     elif getattr(function, "__name__", "") == "<lambda>":
-        code, defaults = function.__code__, function.__defaults__ or ()
-        yield from zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            try:
-                yield name, cell.cell_contents
-            except ValueError:  # it has no value yet
-                continue
+        yield from positional_defaults(function)
+        yield from ((name, value) for name, value, _ in closure_of(function))
 
 
 def text_of(value: Any) -> str:

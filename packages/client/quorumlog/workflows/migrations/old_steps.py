@@ -25,6 +25,7 @@ from ..._protocol.entries import Entry
 from ..._protocol.redaction import is_credential_name
 from ...transactions import to_payload
 from ...values import NotStorable, to_exact_json
+from ..introspection.functions import bound_to
 from ..serialization.fields import field_names
 from .digests import VALUES_MAX, Digest
 
@@ -161,11 +162,6 @@ def _parts(value: Any) -> list[tuple[object, Any]]:
         return [*enumerate(sorted(map(str, value)))]
     if issubclass(kind, dict):
         return [(str(key), each) for key, each in [*value.items()]]
-    if kind is FunctionType:
-        defaults = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
-        return [*enumerate((*(value.__closure__ or ()), *defaults))]
-    if kind is partial:
-        return [*enumerate((value.func, *value.args, *value.keywords.values()))]
-    if kind is CellType:
-        return [(0, value.cell_contents)] if value != CellType() else []
+    if kind in (FunctionType, partial, CellType):
+        return [*enumerate(bound_to(value))]
     return [(0, value.__self__)] if hasattr(kind, "__self__") else []

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from ..._protocol.entries import ORIGINS_OF_CALLS, Entry
+from ..introspection.functions import names_in
 from ..serialization.arguments import workflow_of
 
 NAMED: Final = "named"
@@ -32,7 +33,7 @@ def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, s
     if given_name:
         return given_name, NAMED
     if name == "<lambda>":
-        return name, _LAMBDA + " ".join(function.__code__.co_names)
+        return name, _LAMBDA + " ".join(names_in(function))
     if inspect.ismethod(function):
         owner = function.__self__
         kind = owner if isinstance(owner, type) else type(owner)

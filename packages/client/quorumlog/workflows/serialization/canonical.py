@@ -22,6 +22,7 @@ from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, get_origin
 
 from ...values import is_model, parameter_types, signature_of, to_json
+from ..introspection.functions import uses_only_literals
 from .fields import field_names
 
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
@@ -161,6 +162,5 @@ def _has_default(value: Any, name: str) -> bool:
 def _is_constant(factory: object) -> bool:
     """Return whether a factory is like `list` or `lambda: ["mail"]`, which can read and change nothing."""
     if isinstance(factory, FunctionType):
-        code = factory.__code__
-        return not (code.co_names or code.co_freevars or code.co_argcount)
+        return uses_only_literals(factory)
     return (get_origin(factory) or factory) in _CONSTANT_FACTORIES

@@ -1,0 +1,76 @@
+"""What a function object holds: its closure, its defaults, and the names and literals in its code."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import CellType, CodeType, FunctionType
+from typing import Any
+
+
+def unwrap(function: Any) -> Any:
+    """Return a function without its decorators."""
+    return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+
+
+def globals_of(function: object) -> dict[str, Any]:
+    return getattr(unwrap(function), "__globals__", {})
+
+
+def closure_of(function: Any) -> Iterator[tuple[str, Any, CellType]]:
+    """Yield the name, the value and the cell of each variable in a closure that has a value."""
+    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        try:
+            value = cell.cell_contents
+        except ValueError:
+            continue
+        yield function.__code__.co_freevars[index], value, cell
+
+
+def positional_defaults(function: Any) -> Iterator[tuple[str, Any]]:
+    """Return the names and defaults of the positional parameters, as in `lambda x=x: ...`, last first."""
+    code = function.__code__
+    names = code.co_varnames[: code.co_argcount]
+    return zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
+
+
+def bound_to(function: Any) -> Sequence[Any]:
+    """Return what a callable, or a cell of its closure, gives it access to."""
+    if isinstance(function, FunctionType):
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        return [*(function.__closure__ or ()), *defaults]
+    if isinstance(function, partial):
+        return [function.func, *function.args, *function.keywords.values()]
+    if isinstance(function, CellType):
+        with suppress(ValueError):  # an empty one
+            return [function.cell_contents]
+        return []
+    return [function.__self__, getattr(function, "__func__", None)]
+
+
+def names_in(function: Any) -> tuple[str, ...]:
+    """Return the global variables and attributes that a function uses."""
+    names: tuple[str, ...] = function.__code__.co_names
+    return names
+
+
+def uses_only_literals(function: FunctionType) -> bool:
+    """Return whether a function is like `lambda: ["mail"]`, which can read and change nothing."""
+    code = function.__code__
+    return not (code.co_names or code.co_freevars or code.co_argcount)
+
+
+def literals_in(function: object) -> frozenset[str]:
+    """Return the strings and numbers that are written out in a function."""
+    return _literals(getattr(unwrap(function), "__code__", None))
+
+
+@lru_cache(1_024)
+def _literals(code: CodeType | None) -> frozenset[str]:
+    pending: list[object] = [code]
+    for each in pending:
+        pending += each.co_consts if isinstance(each, CodeType) else ()
+        pending += each if isinstance(each, tuple | frozenset) else ()
+    return frozenset(str(each) for each in pending if isinstance(each, str | int))
