@@ -178,10 +178,12 @@ def next_event(transaction: Json, now: datetime) -> str:
     if is_over(transaction):
         return "nothing: it is over"
     if runs_in := transaction.get("runs_in"):
+        attention = transaction.get("attention") or ""
+        command = "accept" if attention.startswith(DIFFERS) else "retry"
         if runs_in.get("waits_for") == "operator":
-            if (transaction.get("attention") or "").startswith((CONTRADICTED, UNCHECKED, ROLLBACK_HELD)):
+            if attention.startswith((CONTRADICTED, UNCHECKED, ROLLBACK_HELD)):
                 return "held after a restore, until `quorumlog tx release`"
-            return "waits for `quorumlog tx retry` or `tx rollback`"
+            return f"waits for `quorumlog tx {command}` or `tx rollback`"
         if runs_in.get("waits_for") == "turn":
             return "queued behind the concurrency or rate limit of its function"
         if runs_in.get("waits_for") == "lock":
@@ -189,7 +191,6 @@ def next_event(transaction: Json, now: datetime) -> str:
         if runs_in.get("waits_for") == "wait":
             return "suspended until its timer, event, message or child wakes it"
         if _is_halted(transaction):
-            command = "accept" if (transaction.get("attention") or "").startswith(DIFFERS) else "retry"
             return f"resumes when a fix is deployed, or after `quorumlog tx {command}`"
         if not runs_in["process"]:
             return f"resumes when a worker of {short(runs_in['service'])} can run it"

@@ -19,6 +19,7 @@ from coordinator.api import Settings
 from coordinator.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Status, Transaction
+from quorumlog._protocol.holds import DIFFERS
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx import top
 from quorumlog_cli.commands.tx.options import (
@@ -277,6 +278,10 @@ COMPENSATING = [
             {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "operator"}},
             {},
             ["waits for `quorumlog tx retry` or `tx rollback`", "an operator", "No step has ended yet."],
+        ),
+        *(
+            ({"type": "workflow", "runs_in": NOWHERE | state, "attention": DIFFERS}, {}, ["tx accept`"])
+            for state in ({"waits_for": "operator"}, {"state": "halted"})
         ),
         (
             {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "turn"}},

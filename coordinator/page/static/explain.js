@@ -5,6 +5,7 @@ import { baseOf, problem } from "./participants.js";
 import { ago, clock, now, until } from "./time.js";
 
 export const COMPENSATIONS = ["compensate", "cancel", "rollback"];
+const DIFFERS = "nondeterminism: other data"; // how a reason begins that an operator may accept
 
 // A status, or the state of a workflow: its sign, its tone, and its meaning.
 const STATUSES = {
@@ -55,7 +56,8 @@ export function holdUp({ waits_for: participant }) {
 }
 
 /** Say what an operator can do about a transaction that needs attention; "" if its reason says that. */
-export function whatToDo({ waits_for: participant, calls, runs_in: runsIn }, story) {
+export function whatToDo({ attention, waits_for: participant, calls, runs_in: runsIn }, story) {
+  if (attention?.startsWith(DIFFERS)) return "";
   if (runsIn?.waits_for === "operator") return "“Retry now” retries the step, and “Roll back” compensates the others.";
   if (runsIn?.waits_for === "lock") return "Roll back one of the workflows that wait for each other.";
   if (runsIn?.state === "halted") return `Deploy a fix to ${runsIn.service}, which resumes it. Or run it again from a step, or roll it back.`;
@@ -79,7 +81,7 @@ export function nextEvent(transaction) {
     if (need === "turn") return "queued behind the concurrency or rate limit of its function";
     if (need === "lock") return `waits for a lock, behind ${ahead.join(", ")}`;
     if (need === "wait") return "suspended until its timer, event, message or child wakes it";
-    if (state === "halted" && transaction.attention?.startsWith("nondeterminism: other data")) {
+    if (state === "halted" && transaction.attention?.startsWith(DIFFERS)) {
       return "resumes when a fix is deployed, or after quorumlog tx accept";
     }
     if (state === "halted") return "resumes when a fix is deployed, or after a retry";
