@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import inspect
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ import pytest
 
 import kvstore.client
 from docs.reference import generate, store_client
+from quorumlog import Run
 from quorumlog_cli.main import build_parser
 
 DIRECTORY = Path(generate.__file__).parent
@@ -75,6 +77,23 @@ def test_every_public_name_and_method_of_the_client_is_described() -> None:
     described = re.findall(r"^(?:#+ |\* `)([\w.]+)", page, re.MULTILINE)
 
     assert {*kvstore.client.__all__, *methods} <= set(described)
+
+
+def test_the_workflow_reference_begins_with_the_signatures_of_run() -> None:
+    section = (DIRECTORY / "workflow-api.md").read_text("utf-8").split("\n## ")[1]
+    (run,) = ast.parse(inspect.getsource(Run)).body
+    for node in ast.walk(run):
+        if isinstance(node, ast.arg):
+            node.annotation = None
+    signatures = [
+        f"{node.name}({ast.unparse(node.args).removeprefix('self').removeprefix(', ')})"
+        for node in run.body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and not (node.name.startswith("_") or node.decorator_list)
+    ]
+    first_cells = "".join(re.findall(r"(?m)^\| (.+?) \|", section)).replace('"', "'")
+
+    assert sorted(re.findall(r"`(\w+\(.*?\))`", first_cells)) == sorted(signatures)
 
 
 def test_source_lines_are_not_shown_as_attributes() -> None:
