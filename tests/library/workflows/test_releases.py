@@ -7,9 +7,12 @@ import json
 
 import pytest
 
-from quorumlog import Rejected, Run
+from coordinator.workflows.watchdog import UNSERVED_S
+from quorumlog import NeedsAttention, Rejected, Run
+from quorumlog._protocol.entries import FORMAT_FINGERPRINTS
 from quorumlog._protocol.release import RELEASE
 from quorumlog.workflows.worker import worker
+from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.world import PATIENCE_S, World, running, virtually
 
 SENDER = {"service": "shop", "process": "w1"}
@@ -19,9 +22,9 @@ async def order(run: Run) -> None:
     await run.event("go")
 
 
-async def start(world: World) -> str:
+async def start(world: World, function: str = "order") -> str:
     """Return the kind of answer that the worker gets to a start."""
-    command = {"do": "start", "gid": "1", "function": "order", "arguments": "[[], {}]"}
+    command = {"do": "start", "gid": "1", "function": function, "arguments": "[[], {}]"}
     reply = await world.request("batch", json.dumps(SENDER | {"commands": [command]}))
     return json.loads(reply.text)["answers"][0]["is"]
 
@@ -73,3 +76,43 @@ async def test_a_running_worker_reports_it_once_and_does_not_spin(world: World, 
         await asyncio.sleep(30)
     assert 1 < len(asked) <= 30 / (PATIENCE_S / 4)
     assert caplog.text.count("the coordinator refuses this worker: 400: the worker") == 1
+
+
+async def fetch_both(run: Run) -> None:
+    await asyncio.gather(*(run.step(lambda key: None, key) for key in ("a.pdf", "b.pdf")))
+    await run.event("go")
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+@virtually
+async def test_a_journal_waits_for_a_worker_that_reads_its_format(world, monkeypatch, is_killed) -> None:
+    async with connected(world) as shop:
+        async with serving(world, fetch_both, suspend_after_s=600 if is_killed else 1) as newer:
+            await shop.start(fetch_both, "1")
+            await asyncio.sleep(5)
+            if is_killed:
+                newer.kill()
+        claims = world.state("1").starts
+        with monkeypatch.context() as patch:
+            patch.setattr(worker, "FORMAT", FORMAT_FINGERPRINTS - 1)
+            async with serving(world, fetch_both):
+                await shop.send("1", "go")
+                await asyncio.sleep(PATIENCE_S + 2 * UNSERVED_S)
+                assert "no running worker can read its journal" in await world.attention("1")
+                with pytest.raises(NeedsAttention):
+                    await asyncio.wait_for(shop.result("1"), 60)
+        assert world.state("1").starts == claims
+        async with serving(world, fetch_both):
+            await asyncio.sleep(5)
+        assert await world.status("1") == "succeed"
+
+
+@virtually
+async def test_an_older_worker_does_not_get_such_a_journal_by_starting_it(world: World) -> None:
+    async with running(world, fetch_both) as flow:
+        await flow.start("1")
+        await asyncio.sleep(5)
+    await world.request(
+        "poll", json.dumps(SENDER | {"patience_ms": 5_000, "format": FORMAT_FINGERPRINTS - 1})
+    )
+    assert await start(world, "fetch_both") == "busy"
