@@ -260,6 +260,28 @@ def no_code_from_data(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{node.lineno}: gives a command to a shell"
 
 
+_WORKFLOWS = "packages/client/quorumlog/workflows/"
+_INSPECTING_MODULES = {"ast", "dis", "gc", "linecache"}
+_INSPECTING_NAME = re.compile(
+    r"__(closure|code|globals)__|cell_contents|(ag|co|cr|f|gi|tb)_[a-z]+|_getframe|_current_frames|_fut_waiter"
+    r"|currentframe|getclosurevars|getsource\w*|get_coro|(get|walk|extract)_stack"
+)
+
+
+def introspection_in_one_folder(source: Source) -> Iterator[str]:
+    """The workflow engine inspects frames, closures, source and the garbage collector only in one folder."""
+    is_exempt = source.path.startswith(f"{_WORKFLOWS}introspection/")
+    if is_exempt or not (source.is_python and source.path.startswith(_WORKFLOWS)):
+        return
+    for line, module, name in _imports(source):
+        if module in _INSPECTING_MODULES or _INSPECTING_NAME.fullmatch(name or ""):
+            yield f"{source.path}:{line}: imports {name or module}, which belongs in introspection/"
+    for node in _nodes(source, ast.Attribute, ast.Constant):
+        used = node.attr if isinstance(node, ast.Attribute) else str(node.value)  # as given to `getattr`
+        if _INSPECTING_NAME.fullmatch(used):
+            yield f"{source.path}:{node.lineno}: uses {used}, which belongs in introspection/"
+
+
 def no_print_in_libraries(source: Source) -> Iterator[str]:
     if source.is_program or not source.is_python:
         return

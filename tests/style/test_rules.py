@@ -14,6 +14,7 @@ CUT = "|"
 """Taken out before the rule reads: this file is held against the rules too, and must not break them."""
 
 RAFT_RULE = rules.raft_by_its_public_names({"Node"})
+ENGINE = "packages/client/quorumlog/workflows"
 
 BAD: list[tuple[Rule, str, str]] = [
     (rules.function_length, "raft/a.py", "def long():\n" + LONG_BODY),
@@ -22,6 +23,10 @@ BAD: list[tuple[Rule, str, str]] = [
         "raft/a.py",
         "class A:\n    async def long(self):\n" + LONG_BODY.replace("    ", " " * 8),
     ),
+    (rules.introspection_in_one_folder, f"{ENGINE}/run.py", "import gc\n"),
+    (rules.introspection_in_one_folder, f"{ENGINE}/run.py", "from inspect import getsource\n"),
+    (rules.introspection_in_one_folder, f"{ENGINE}/steps/a.py", "frame.f_locals\n"),
+    (rules.introspection_in_one_folder, f"{ENGINE}/steps/a.py", "getattr(f, '__closure__')\n"),
     (rules.core_is_pure, "raft/core/a.py", "import asyncio\n"),
     (rules.core_is_pure, "raft/core/a.py", "import time\n"),
     (rules.core_is_pure, "raft/core/a.py", "def f():\n    import logging\n"),
@@ -96,6 +101,7 @@ GOOD: list[tuple[Rule, str, str]] = [
     (rules.core_is_pure, "raft/runtime/a.py", "import asyncio\n"),
     (RAFT_RULE, "kvstore/a.py", "import raft\nfrom raft import Node\nraft.Node()\nself.raft.other()\n"),
     (RAFT_RULE, "raft/runtime/a.py", "from raft.core.raft import Raft\n"),
+    (rules.introspection_in_one_folder, f"{ENGINE}/introspection/a.py", "import gc\nf.__code__\n"),
     (rules.no_import_of_tests, "tests/a.py", "import pytest\n"),
     (rules.no_code_from_data, "raft/a.py", "run(['ls'], shell=False)\nmodel.eval()\n"),
     (rules.no_print_in_libraries, "quorumlog_cli/main.py", "print('x')\n"),

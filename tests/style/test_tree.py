@@ -27,6 +27,7 @@ RULES = [
     rules.no_import_of_tests,
     rules.tests_share_through_support,
     rules.no_code_from_data,
+    rules.introspection_in_one_folder,
     rules.no_print_in_libraries,
     rules.messages_name_what_is_installed,
     rules.no_unfinished_work,

@@ -7,7 +7,8 @@ from contextvars import Context
 from quorumlog._protocol.entries import ASKED_KINDS, FORMAT
 from quorumlog.workflows import Run
 from quorumlog.workflows.calls.service_client import ServiceClient
-from quorumlog.workflows.execution.execution import STALL_S, Execution
+from quorumlog.workflows.execution.execution import Execution
+from quorumlog.workflows.execution.state import STALL_S
 from quorumlog.workflows.signals import Continued, Gone
 from quorumlog.workflows.steps.branches import Branch
 from quorumlog.workflows.worker.worker import _prefix
@@ -27,7 +28,7 @@ class _Replay(Execution):
     def __init__(self, gid, entries, world):
         claimed = {"claim": 1, "appended": 0, "expiries": 0, "attention": "", "length": len(entries)}
         super().__init__(gid, claimed | {"entries": entries, "function": "run"}, self, world, 1)
-        self.home = CLUSTER
+        self.cluster = CLUSTER
         self.observed = Observed()
         self.labels = {}
         self.result = None

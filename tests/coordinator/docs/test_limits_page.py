@@ -11,7 +11,7 @@ from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
 from quorumlog._protocol import limits, machine
-from quorumlog.workflows.execution import children, execution
+from quorumlog.workflows.execution import children, execution, state
 from quorumlog.workflows.steps import branches
 from tests.support import ROOT
 
@@ -42,7 +42,7 @@ LIMITS = [
     [heartbeats.LONG_POLLS_MAX],
     [quotas.QUEUES_MAX],
     [limits.LIMIT_MAX],
-    [execution.STEPS_MAX, execution.DATA_BYTES_MAX, execution.ALL_DATA_BYTES_MAX],
+    [execution.STEPS_MAX, state.DATA_BYTES_MAX, state.ALL_DATA_BYTES_MAX],
     [branches.CALLS_MAX, children.REQUESTS_MAX],
     [limits.AWAITED_MAX],
     [OUTCOMES_MAX, OUTCOMES_BYTES_MAX],

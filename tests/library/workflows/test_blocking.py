@@ -184,7 +184,7 @@ def test_a_step_that_only_starts_a_workflow_keeps_its_slot(url: str, monkeypatch
 
     def start() -> bool:
         inner.start("started")
-        return flows.opened().worker.world.threads._places.locked()
+        return flows.opened().worker.environment.threads._slots.locked()
 
     @flows.workflow
     def outer(run: SyncRun) -> bool:

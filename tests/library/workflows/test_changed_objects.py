@@ -16,7 +16,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from quorumlog import NeedsAttention, Refused, RolledBack, Run, Workflows, testing
 from quorumlog.values import InvalidValue, from_stored
-from quorumlog.workflows.introspection.shared_state import Surroundings
+from quorumlog.workflows.introspection.shared_state import SharedObjects
 from quorumlog.workflows.introspection.snapshots import Snapshot
 from tests.library.workflows.operators import act, rerun
 from tests.library.workflows.world import outcome, running, virtually
@@ -139,7 +139,7 @@ async def test_shared_state_and_caches_may_change(world) -> None:
 
 def test_large_shared_state_is_not_recorded(monkeypatch) -> None:
     monkeypatch.setattr(APP, "queue", [{} for _ in range(2_000)])
-    snapshot = Snapshot([APP.queue], Surroundings(discount, discount))
+    snapshot = Snapshot([APP.queue], SharedObjects(discount, discount))
     APP.queue.clear()
     assert not snapshot.changed()
 
@@ -151,7 +151,7 @@ def test_an_orm_may_load_and_expire_attributes(is_assigned) -> None:
         session.add(row := Row(id=1, euros=100))
         session.commit()
         for use in (lambda: discount(row) if is_assigned else row.euros, session.commit):
-            snapshot = Snapshot([row], Surroundings(discount, discount), is_deep=True)
+            snapshot = Snapshot([row], SharedObjects(discount, discount), is_deep=True)
             use()
             assert bool(snapshot.changed()) == (is_assigned and use != session.commit)
     engine.dispose()

@@ -11,7 +11,7 @@ from multiprocessing import get_context
 import pytest
 
 from quorumlog import Refused, RolledBack, Run
-from quorumlog.workflows.execution import execution
+from quorumlog.workflows.execution import state
 from tests.library.workflows.threads import BRIEF_S, ONCE, with_threads
 from tests.library.workflows.world import until
 
@@ -63,7 +63,7 @@ class Bank:
 
 @pytest.fixture
 def bank(monkeypatch):
-    monkeypatch.setattr(execution, "STALL_S", BRIEF_S)
+    monkeypatch.setattr(state, "STALL_S", BRIEF_S)
     bank = Bank()
     with bank.pool:
         yield bank

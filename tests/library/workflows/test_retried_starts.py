@@ -19,7 +19,7 @@ from quorumlog import NeedsAttention, Rejected, Run, answer_call, create_table
 from quorumlog._protocol import starts
 from quorumlog._protocol.identity import Identity
 from quorumlog.http import Reply
-from quorumlog.workflows.calls.service_client import Call
+from quorumlog.workflows.calls.requests import Call
 from tests.library.workflows.world import Process, World, running, virtually
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from quorumlog import Run, Workflows
 from quorumlog.workflows.runtime import thread_pool
-from quorumlog.workflows.runtime.environment import RealWorld
-from quorumlog.workflows.runtime.workflow_threads import Waiting, in_thread
+from quorumlog.workflows.runtime.environment import RealEnvironment
+from quorumlog.workflows.runtime.workflow_threads import Channel, in_thread
 from quorumlog.workflows.signals import Gone
 from quorumlog.workflows.worker import worker
 from tests.library.workflows.world import Process, World
@@ -22,7 +22,7 @@ async def test_a_function_that_computes_learns_at_its_next_steps_that_it_was_can
     computes, was_cancelled, has_ended = asyncio.Event(), threading.Event(), asyncio.Event()
     loop, raised = asyncio.get_running_loop(), []
 
-    def function(waiting: Waiting) -> None:
+    def function(waiting: Channel) -> None:
         loop.call_soon_threadsafe(computes.set)
         was_cancelled.wait()
         for _ in range(2):
@@ -32,7 +32,7 @@ async def test_a_function_that_computes_learns_at_its_next_steps_that_it_was_can
                 raised.append(type(error))
         loop.call_soon_threadsafe(has_ended.set)
 
-    task = asyncio.create_task(in_thread(function, RealWorld(None).listen))
+    task = asyncio.create_task(in_thread(function, RealEnvironment(None).listen))
     await computes.wait()
     task.cancel()
     await asyncio.wait([task])
@@ -95,7 +95,7 @@ async def test_a_second_ctrl_c_waits_for_no_thread(
     async def order(run: Run) -> None:
         await run.step(lambda: begins.set() or goes_on.wait())
 
-    world, real = World(), RealWorld(None)
+    world, real = World(), RealEnvironment(None)
     monkeypatch.setattr(real, "close", Process(world, flows).close)
     await world.start()
     await flows.open(Process(world, flows), real)

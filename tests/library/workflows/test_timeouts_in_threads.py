@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog import Retry, RolledBack, Run, StepFailed
-from quorumlog.workflows.execution import attempts, execution
+from quorumlog.workflows.execution import attempts, state
 from quorumlog.workflows.runtime import thread_pool
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.threads import BRIEF_S, ONCE, with_threads
@@ -33,7 +33,7 @@ async def until_flagged(world: World) -> None:
 async def test_the_undo_waits_for_the_thread(
     world: World, diary: Diary, goes_on, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
 ) -> None:
-    monkeypatch.setattr(execution, "STALL_S", BRIEF_S)
+    monkeypatch.setattr(state, "STALL_S", BRIEF_S)
 
     def pay(line: str) -> None:
         diary.write("begins")

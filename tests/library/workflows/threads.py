@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from quorumlog import Retry, Workflows
-from quorumlog.workflows.runtime.environment import RealWorld
+from quorumlog.workflows.runtime.environment import RealEnvironment
 from tests.library.workflows.world import Process, World
 
 ONCE = Retry(attempts=1)
@@ -17,7 +17,7 @@ BRIEF_S = 0.01
 @asynccontextmanager
 async def with_threads(world: World, function: Callable) -> AsyncIterator:
     """Start the workflow "1" in a worker that has real threads, and yield its function's `Workflow`."""
-    flows, real = Workflows("shop"), RealWorld(None)
+    flows, real = Workflows("shop"), RealEnvironment(None)
     workflow, real.close = flows.workflow(function), Process(world, flows).close
     await world.start()
     await flows.open(Process(world, flows), real)

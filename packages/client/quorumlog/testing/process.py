@@ -18,7 +18,7 @@ from ..workflows.calls.service_client import ServiceClient
 from ..workflows.execution.attempts import Attempts
 from ..workflows.execution.execution import Execution
 from ..workflows.journal.connection import Answer
-from ..workflows.journal.journal import Ended
+from ..workflows.replay.outcomes import Ended
 from ..workflows.replay.scopes import Operation
 from ..workflows.signals import Gone
 from ..workflows.worker.worker import Worker
@@ -73,7 +73,7 @@ class Process:
     def client_of(self, client: WorkflowClient) -> ServiceClient:
         """Return what sends a client's requests to the coordinator in memory."""
         if client not in self._clients:
-            self._clients[client] = ServiceClient(client.name, self, client._home, Context())
+            self._clients[client] = ServiceClient(client.name, self, client._cluster, Context())
         return self._clients[client]
 
     async def _open(self, worker: Worker) -> None:

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from .._protocol.entries import Entry
 from ..errors import Refused
-from ..workflows.replay.identity import look_up
+from ..workflows.introspection.functions import look_up
 from ..workflows.serialization import refusals
 
 

@@ -15,7 +15,7 @@ from unittest.mock import patch
 from ..databases import Source
 from ..errors import Rejected
 from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows
-from ..workflows.calls.service_client import Call
+from ..workflows.calls.requests import Call
 from ..workflows.journal import journal
 from ..workflows.runtime import background
 from ..workflows.signals import Gone

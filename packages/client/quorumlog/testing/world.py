@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
 from .._protocol.signing import VerifiedQuery
 from ..http import NO_ANSWER_IN_TIME, Reply
 from ..responses import Response
-from ..workflows.runtime.context import CALLER
+from ..workflows.execution.context import CALLER
 from ..workflows.steps.branches import Branch
 from .io_loop import IoLoop
 

@@ -47,11 +47,10 @@ from .runtime.frameworks import (
     current_application,
     like_a_request,
 )
-from .runtime.workflow_threads import Said, Waiting, in_thread
+from .runtime.workflow_threads import Channel, ThreadMessage, in_thread
 from .serialization.arguments import HasFunction, encode_progress
-from .service import Workflow, Workflows
+from .service import Workflow, Workflows, on_stop_signal
 from .steps.forks import Race
-from .worker.shutdown import on_stop_signal
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -96,10 +95,10 @@ class SyncRun:
         id, due, logger                                    its id, its scheduled time, a replay-aware logger
     """
 
-    def __init__(self, run: Run, waiting: Waiting) -> None:
+    def __init__(self, run: Run, channel: Channel) -> None:
         """Internal: the worker creates it."""
         self._run = run
-        self._waiting = waiting
+        self._channel = channel
         self._thread = current_thread()
 
     def _wait(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -109,7 +108,7 @@ class SyncRun:
                 f"only the thread of its own function may use `run`: for concurrency, use run.gather."
                 f" Also, {STEP_IN_STEP}"
             )
-        return self._waiting.wait(coroutine)
+        return self._channel.wait(coroutine)
 
     if TYPE_CHECKING:
         id: str
@@ -234,7 +233,8 @@ class SyncRun:
         try:
             with suppress(StopAsyncIteration):
                 while True:
-                    yield self._wait(race.asend(None))  # `anext` would hide the wait from `external_waits.py`
+                    # `anext` would hide the wait from `suspension_safety.py`.
+                    yield self._wait(race.asend(None))
         finally:
             if current_thread() is self._thread:  # or the garbage collector has come to an ended workflow
                 with suppress(asyncio.CancelledError):  # a finalizer cannot raise, and the next step will
@@ -264,14 +264,14 @@ def _as_coroutine(
 
     @wraps(function)
     async def called(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        def compute(waiting: Waiting) -> Result:
+        def compute(channel: Channel) -> Result:
             try:
                 with like_a_request():
-                    return function(SyncRun(run, waiting), *args, **kwargs)
+                    return function(SyncRun(run, channel), *args, **kwargs)
             finally:
                 close_connections()
 
-        async def listen(thread: Future[Said]) -> Said:
+        async def listen(thread: Future[ThreadMessage]) -> ThreadMessage:
             clock = CLOCK.get()
             with clock.computing() if clock else nullcontext():
                 return await run._execution.listen(thread)

@@ -9,9 +9,8 @@ from typing import Any, ParamSpec, Self, TypeVar, overload
 from ..acks import Ack
 from ..tls import File
 from .calls.service_client import Status
-from .client import Typed, WorkflowClient
+from .client import Transactional, Typed, WorkflowClient
 from .runtime import background
-from .transactional import Transactional
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import signal
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
 
@@ -16,13 +18,14 @@ from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
 from ..tls import File, TlsFiles
 from ..values import result_type, signature_of
-from .calls.service_client import Call, Status, not_running
+from .calls.requests import Call
+from .calls.service_client import Status, not_running
+from .execution.state import Environment
 from .journal.connection import HttpTransport, Transport
 from .options import Definition, Limits, Schedule
 from .run import Run
-from .runtime.environment import RealWorld, World
+from .runtime.environment import RealEnvironment
 from .serialization.arguments import HasFunction, encode_arguments
-from .worker.shutdown import on_stop_signal
 from .worker.worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 
 Parameters = ParamSpec("Parameters")
@@ -410,7 +413,8 @@ class Workflows:
         keys = configured_keys(self._secrets)
         transport = HttpTransport(self._urls, self._token, self._settings.patience_s, self._tls)
         await self.open(
-            transport, RealWorld(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S, self._tls), keys)
+            transport,
+            RealEnvironment(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S, self._tls), keys),
         )
         return self
 
@@ -429,12 +433,12 @@ class Workflows:
             with on_stop_signal(lambda: loop.call_soon_threadsafe(stopped.set)):
                 await stopped.wait()
 
-    async def open(self, transport: Transport, world: World) -> None:
-        """Internal: start the worker with a given transport and world, which `close` closes."""
+    async def open(self, transport: Transport, environment: Environment) -> None:
+        """Internal: start the worker with a given transport and environment, which `close` closes."""
         if self._transport is not None:
             raise RuntimeError(f"the workflows of {self._settings.service} run already")
         self._transport, self._end = transport, asyncio.Lock()
-        worker = Worker(self._settings, transport, world, copy_context())
+        worker = Worker(self._settings, transport, environment, copy_context())
         try:
             await worker.open()
         except BaseException:
@@ -453,10 +457,21 @@ class Workflows:
             worker, transport = self._worker, self._transport
             if worker is None or transport is None:
                 return
-            worker.world.stop_steps()
+            worker.environment.stop_steps()
             try:
                 await worker.close()
             finally:
                 self._worker = self._transport = None
                 await transport.close()
-                await worker.world.close()
+                await worker.environment.close()
+
+
+@contextmanager
+def on_stop_signal(callback: Callable[[], object]) -> Iterator[None]:
+    """Call `callback` as the handler of SIGINT and SIGTERM during the block. Only for the main thread."""
+    previous = {each: signal.signal(each, lambda *_: callback()) for each in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)

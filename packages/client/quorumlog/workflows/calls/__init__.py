@@ -1,1 +1,5 @@
-"""Calls of workflows, from a client or from another workflow: start, await, signal and cancel."""
+"""Calls of workflows: start, await, signal and cancel.
+
+`service_client.py` sends them from any process. If the caller is itself a workflow, `child_calls.py` records
+them in its journal first.
+"""

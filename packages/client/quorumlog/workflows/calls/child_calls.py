@@ -19,7 +19,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
@@ -29,18 +29,15 @@ from ..determinism.child_ids import data_of_start, describe_start, digest_of, ke
 from ..determinism.fingerprints import Inputs
 from ..determinism.inputs import Input
 from ..execution.attempts import Attempts
-from ..journal.connection import AccessDenied, Answer
-from ..journal.journal import Ended
+from ..execution.context import CALLER, Caller
+from ..journal.connection import AccessDenied, Answer, Cluster
 from ..migrations.digests import digest_of_post
 from ..replay.identity import identify, is_call_of_workflow
-from ..replay.outcomes import ended_of, entry_of
+from ..replay.outcomes import Ended, ended_of, entry_of
 from ..replay.scopes import Work
-from ..runtime.context import CALLER, Caller
 from ..signals import Cancelled, Gone, Halted
 from ..steps.branches import Branch
-
-if TYPE_CHECKING:
-    from .service_client import Call, ServiceClient
+from .requests import Call
 
 Value = TypeVar("Value")
 Verb: TypeAlias = Literal["start", "run", "result", "send", "cancel"]
@@ -56,6 +53,18 @@ _RESENT: Final = (
 )
 
 logger = logging.getLogger("quorumlog.workflows")
+
+
+class Client(Protocol):
+    """The requests of a `ServiceClient` that go straight to the coordinator."""
+
+    is_closed: bool
+
+    def is_in(self, cluster: Cluster) -> bool: ...
+    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer: ...
+    async def ask(self, gid: str, command: Mapping[str, str]) -> Answer: ...
+    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer: ...
+    async def wait(self, gid: str) -> Ended | None: ...
 
 
 class Starter(NamedTuple):
@@ -77,14 +86,14 @@ class Starter(NamedTuple):
 class ChildCall:
     """One call about the workflow `gid`. Its public methods are those of `ServiceClient`."""
 
-    def __init__(self, client: ServiceClient, caller: Caller, gid: str) -> None:
+    def __init__(self, client: Client, caller: Caller, gid: str) -> None:
         self._client = client
         self._client_loop = asyncio.get_running_loop()
         self._caller = caller
         self._gid = gid
         self._execution = caller.execution
         self._children = caller.execution.children
-        self._is_local = client.is_in(caller.execution.home)
+        self._is_local = client.is_in(caller.execution.cluster)
         """Whether both workflows are in one cluster. Only then can one be the other's child."""
         self._place = Entry("child")
         self._key = ""
@@ -173,13 +182,13 @@ class ChildCall:
     def _with_data(self, entry: Entry, data: object) -> Entry:
         execution, given = self._execution, [Input("data", "data", data)]
         digest = digest_of_post(execution.gid, "", None)
-        self._inputs = Inputs(execution.journal_values, execution.function, digest, given)
+        self._inputs = Inputs(execution.comparison.journal_values, execution.function, digest, given)
         return entry._replace(sibling=self._inputs.fingerprint.encode())
 
     def _compare(self, entry: Entry) -> None:
         """Halt if a call of the function, or a step that is only a call, differs from the journal."""
         caller, execution = self._caller, self._execution
-        if execution.child_ids is None or caller.is_undo:
+        if caller.is_undo:
             return
         if isinstance(caller, Branch):
             entry = entry._replace(place=caller.place_of_call)
@@ -188,11 +197,7 @@ class ChildCall:
         else:
             return
         try:
-            recorded = execution.child_ids.check(entry, self._key)
-            if self._inputs is not None:
-                execution.compare_call(
-                    entry, recorded, self._inputs, is_new=execution.child_ids.is_new(self._key)
-                )
+            execution.comparison.check_call(entry, self._key, self._inputs)
         except Halted as error:
             execution.fail(error)
 
@@ -217,7 +222,7 @@ class ChildCall:
         if operation is not None:
             is_cleanup = caller.scope.is_closed
             try:
-                outcome = await execution.perform(operation)
+                outcome = await caller.execution.perform(operation)
             except Cancelled:  # a function may still tell others, as in a `finally` block
                 if is_wait or (verb == "start" and not is_cleanup):
                     raise
@@ -242,7 +247,7 @@ class ChildCall:
             return Entry("failed", data=text, error=f"{type(error).__module__}:{type(error).__name__}")
         if ended is None:
             return Entry("done", data="null")
-        if ended.succeeded and not self._execution.take_room(ended.text):
+        if ended.succeeded and not self._execution.reserve_space(ended.text):
             return Entry("done")  # the function asks for this result each time
         return entry_of(self._gid, ended)
 

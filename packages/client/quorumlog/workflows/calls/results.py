@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 from ...errors import OutcomeUnknown, Rejected, TransactionError
 from ..journal.connection import Connection
-from ..journal.journal import Ended
+from ..replay.outcomes import Ended
 
 WATCHED_MAX: Final = 1_000
 """Workflows in one request. With more, they take turns."""

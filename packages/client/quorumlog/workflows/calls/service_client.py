@@ -6,15 +6,12 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import secrets
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias, TypeVar
 
-from ..._protocol import fingerprints
 from ..._protocol.backoff import backoff_s
 from ..._protocol.starts import WITH_FINGERPRINT
 from ..._protocol.trace_context import trace_fields
@@ -31,23 +28,19 @@ from ...errors import (
 )
 from ...initiator import TIMEOUT_S, urls_of
 from ...tracing import current_trace
-from ...values import parameters_of, to_json
+from ...values import to_json
+from ..execution.context import current_caller
 from ..introspection.tasks import start_task
-from ..journal.connection import AccessDenied, Answer, Connection, Home, Transport, rejection
-from ..journal.journal import Ended
-from ..options import Limits
-from ..runtime.context import current_caller
-from ..runtime.slots import Places
+from ..journal.connection import AccessDenied, Answer, Cluster, Connection, Transport, rejection
+from ..replay.outcomes import Ended
+from ..runtime.slots import Slots
 from ..serialization.arguments import (
     are_equal_arguments,
-    check_name,
     decode_result,
-    encode_arguments,
-    hashes_of_start,
-    untyped,
 )
 from ..steps.branches import Branch
 from .child_calls import ChildCall
+from .requests import Call, check_gid, message_fields
 from .results import Results
 
 Value = TypeVar("Value")
@@ -56,74 +49,19 @@ Status: TypeAlias = Literal["running", "needs attention", "succeeded", "rolled b
 """A workflow counts as running until it has ended, also while it is queued, waits or is being compensated,
 unless it needs attention: it has halted, a step keeps failing, or it would wait forever."""
 
-_GID: Final = re.compile(r"(?!\.\.?$)\S{1,128}")
-
-
-class Call(NamedTuple):
-    """A request to start a workflow."""
-
-    gid: str
-    name: str
-    function: Callable[..., Any]
-    """Its signature and annotations describe the arguments."""
-    arguments: str
-    limits: Limits = Limits()
-    fingerprint_hash: str = ""
-
-    @classmethod
-    def of(
-        cls, function: str | Callable[..., Any], gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Call:
-        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id.
-
-        The keyword `fingerprint` is an argument of the function if that may accept it.
-        """
-        check_gid(gid)
-        name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
-        parameters, named, stated = parameters_of(function), dict(kwargs), ""
-        if "fingerprint" not in parameters.names and not parameters.more_named:
-            # With the name in the hash, no caller gets the result of another function.
-            stated = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
-        return cls(gid, name, function, encode_arguments(function, args, named), fingerprint_hash=stated)
-
-    def fields(self) -> dict[str, str]:
-        """Return the fields of a request that say what to start."""
-        return {
-            "function": self.name,
-            "arguments": self.arguments,
-            **hashes_of_start(str(self.gid), self.name, self.function, self.arguments),
-            **({fingerprints.FIELD: self.fingerprint_hash} if self.fingerprint_hash else {}),
-        }
-
-
-def check_gid(gid: str) -> None:
-    """Raise Rejected for an invalid id. It could spoil a whole batch."""
-    if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():
-        raise Rejected(
-            repr(gid)[:200], "gid must be 1 to 128 printable characters without white space, and not . or .."
-        )
-
-
-def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, str]:
-    """Encode a message. Without an id, a random one still makes the library's own retries idempotent."""
-    message_id = secrets.token_hex(12) if message_id is None else message_id
-    check_name(name, "the name of a message")
-    check_name(message_id, "the id of a message")
-    return {"name": name, "message_id": message_id, "data": to_json(value, "a message")}
-
 
 class ServiceClient:
     """Its public methods raise TransactionError."""
 
     def __init__(
-        self, service: str, transport: Transport, home: Home, context: Context, places: float = inf
+        self, service: str, transport: Transport, cluster: Cluster, context: Context, slots: float = inf
     ) -> None:
-        """`home` identifies the cluster. All tasks run with a copy of `context`."""
+        """`cluster` identifies the cluster. All tasks run with a copy of `context`."""
         self.connection = Connection(transport, service)
         self._service = service
-        self.home = home
+        self.cluster = cluster
         self._context = context
-        self._places = Places(places)
+        self._slots = Slots(slots)
         self._results = Results(self.connection, self._spawn, self._runs_here)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.is_closed = False
@@ -162,7 +100,7 @@ class ServiceClient:
 
     async def result(self, gid: str, returns: Any) -> Any:
         """Wait for the end of a workflow, and return its result."""
-        with self._places.lent(gid):
+        with self._slots.lent(gid):
             if child := self._child(gid):
                 ended = await child.result()
             else:
@@ -171,7 +109,7 @@ class ServiceClient:
 
     async def outcome(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and wait for its end."""
-        with self._places.lent(call.gid):
+        with self._slots.lent(call.gid):
             if child := self._child(call.gid):
                 return await child.run(call)
             return await self._until_ended(call.gid, partial(self.ask_to_start, call))
@@ -198,9 +136,9 @@ class ServiceClient:
         check_gid(gid)
         return ChildCall(self, caller, gid)
 
-    def is_in(self, home: Home) -> bool:
+    def is_in(self, cluster: Cluster) -> bool:
         """Return whether this client's cluster is the one at these URLs."""
-        return home == self.home or not {*urls_of(home)}.isdisjoint(urls_of(self.home))
+        return cluster == self.cluster or not {*urls_of(cluster)}.isdisjoint(urls_of(self.cluster))
 
     async def wait(self, gid: str) -> Ended | None:
         """Return the outcome of a workflow that ends in this process. None means: ask the coordinator."""

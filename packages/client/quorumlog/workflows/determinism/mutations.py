@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 from weakref import WeakSet
 
 from ..introspection.snapshots import Snapshot
+from ..introspection.tasks import awaited_by
 
 PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
@@ -22,14 +23,14 @@ Waits: TypeAlias = dict[asyncio.Future[Any], object]
 """What each task of a function waits for. A task that has run since waits for something else."""
 
 
-class Activity:
+class TaskActivity:
     """The tasks of one workflow's function, and the watches that they interrupt."""
 
     def __init__(self, tasks: Collection[asyncio.Task[Any]]) -> None:
         """`tasks` are those that the engine creates. The user's become known when they ask for a step."""
         self.computing = 0
         """The number of threads whose workflow functions are between two steps."""
-        self.watches: dict[Watch, None] = {}
+        self.watches: dict[MutationWatch, None] = {}
         self._tasks = tasks
         self._user_tasks: WeakSet[asyncio.Task[Any]] | None = None
         self._waits: list[Waits | None] = []
@@ -64,19 +65,19 @@ class Activity:
         while pending:
             task = pending.pop()
             if isinstance(task, asyncio.Task) and not (task.done() or task in found):
-                if (waiter := _waiter_of(task)) is None or waiter.done():
+                if (waiter := awaited_by(task)) is None or waiter.done():
                     return None
                 found[task] = waiter
                 pending += getattr(waiter, "_children", ())  # of `asyncio.gather`
         return found
 
 
-class Watch:
+class MutationWatch:
     """Compares the objects that one attempt can reach, from its creation until `end`."""
 
     def __init__(
         self,
-        activity: Activity,
+        activity: TaskActivity,
         record: Callable[[], Sequence[Snapshot]],
         report: Callable[[Snapshot, dict[int, object], bool], None],
     ) -> None:
@@ -119,12 +120,8 @@ class Watch:
         changes = [(each, changed) for each in self._snapshots if (changed := each.changed())]
         if changes:
             is_certain = self._waits is not None and all(
-                waiter is result or waiter is _waiter_of(task) for task, waiter in self._waits.items()
+                waiter is result or waiter is awaited_by(task) for task, waiter in self._waits.items()
             )
             for snapshot, changed in changes:
                 self._report(snapshot, changed, is_certain)
             self._snapshots = () if is_last else self._record()
-
-
-def _waiter_of(task: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
-    return getattr(task, "_fut_waiter", None)

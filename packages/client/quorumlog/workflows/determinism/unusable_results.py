@@ -39,7 +39,7 @@ _UNDO_WITHOUT_RESULT: Final = (
 )
 
 
-class Withheld:
+class UnusableResults:
     """The steps of one workflow whose results are withheld, by their ids."""
 
     def __init__(self, gid: str) -> None:

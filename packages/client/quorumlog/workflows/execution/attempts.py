@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from ..._protocol.entries import Entry
 from ..._protocol.hints import tx_command
@@ -24,15 +24,12 @@ from ..options import SECONDS_MAX
 from ..replay.identity import is_call_of_workflow
 from ..replay.outcomes import stopped_fields
 from ..replay.scopes import Operation, Work
-from ..runtime.context import CALLER
 from ..serialization.refusals import encode_class, failure_fields, text_of
 from ..signals import Gone, Halted, Held, ResultLost
+from .context import CALLER
 from .failures import FailureReports, failure_entry
 from .restores import check_refusal
-from .timeouts import Timeout
-
-if TYPE_CHECKING:
-    from .execution import Execution
+from .state import ExecutionState
 
 Result = TypeVar("Result")
 
@@ -53,7 +50,12 @@ class Attempts:
     """The task that executes a step. Its result is the entry to append, or None if it was stopped first."""
 
     def __init__(
-        self, execution: Execution, operation: Operation, undo: Work | None = None, *, is_late: bool = False
+        self,
+        execution: ExecutionState,
+        operation: Operation,
+        undo: Work | None = None,
+        *,
+        is_late: bool = False,
     ) -> None:
         """With `undo`, it executes that as the step's compensation. With `is_late`, it makes one attempt
         during the rollback, which is not recorded."""
@@ -107,7 +109,7 @@ class Attempts:
         """Once the task has ended without an error: the entry to append, if there is one."""
         own = None if self.task.cancelled() else self.task.result()
         entry = own if own and own.kind != "failed" else self.completion or own
-        return entry and self.execution.withheld.to_store(entry)
+        return entry and self.execution.unusable_results.to_store(entry)
 
     def stop(self, *, interrupt: bool = False) -> None:
         """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
@@ -121,7 +123,7 @@ class Attempts:
     def complete(self, result: str) -> None:
         """Begin no further attempt, since an operator has done the work. `result` is JSON."""
         fields = {} if self.is_undo else {"kind": "done", "data": result}
-        self.completion = self._outcome(self.execution.world.unix_ms(), 0, fields)
+        self.completion = self._outcome(self.execution.environment.unix_ms(), 0, fields)
         self.stop()
 
     def retry_now(self) -> None:
@@ -136,12 +138,12 @@ class Attempts:
         return self._sent[message]
 
     def note_child(self, gid: str) -> Entry:
-        """Implements `callers.Caller`."""
+        """Implements `context.Caller`."""
         step = self.operation.entry
         return Entry("child", step.id, name=gid, seen=step.seen, patches=step.patches)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
-        """Implements `callers.Caller`."""
+        """Implements `context.Caller`."""
         self.awaited_children += 1
         is_unwanted = self.execution.replay.rollback is not None or self.execution.is_draining
         if is_unwanted and not self.is_undo:
@@ -167,14 +169,14 @@ class Attempts:
         return None
 
     async def _retry(self) -> Entry | None:
-        operation, world, limit = self.operation, self.execution.world, self._work.retry.attempts
+        operation, environment, limit = self.operation, self.execution.environment, self._work.retry.attempts
         attempts = operation.attempts if limit else 0
         is_resumed = operation.id in self.execution.replay.recorded
         if limit and attempts >= limit:
             lost = RuntimeError("its worker stopped during the last attempt")
-            return self._outcome(world.unix_ms(), attempts, failure_fields(lost))
+            return self._outcome(environment.unix_ms(), attempts, failure_fields(lost))
         while not self._is_stopped:
-            attempts, began = attempts + 1, world.unix_ms()
+            attempts, began = attempts + 1, environment.unix_ms()
             try:
                 if limit and (attempts > 1 or is_resumed):  # the entry `begun` stands for the first
                     await self.execution.record_attempt(operation, attempts)
@@ -209,7 +211,9 @@ class Attempts:
         entry = (
             Entry("undone", self.operation.id, "undo", self._name) if self.is_undo else self.operation.entry
         )
-        return entry._replace(began=began, ended=self.execution.world.unix_ms(), attempts=attempts, **fields)
+        return entry._replace(
+            began=began, ended=self.execution.environment.unix_ms(), attempts=attempts, **fields
+        )
 
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
@@ -286,7 +290,7 @@ class Attempts:
         self.execution.note_overdue(task, self._name)
 
     def _report(self, error: Exception, began: int, backoff_s: float | None) -> None:
-        step, ended = self.operation.entry, self.execution.world.unix_ms()
+        step, ended = self.operation.entry, self.execution.environment.unix_ms()
         self._reports = self._reports or FailureReports(self.execution.journal)
         self._reports.add(
             failure_entry(error)._replace(
@@ -324,6 +328,55 @@ class Attempts:
                 await asyncio.wait(self._overdue, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._backoff = None
+
+
+class Timeout:
+    """The timeout of one attempt. Unlike `asyncio.timeout`, it does not wait for the attempt to end."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._loop = asyncio.get_running_loop()
+        self._expired = self._loop.create_future()
+        self._timer = self._start_timer()
+
+    def _start_timer(self) -> asyncio.TimerHandle:
+        return self._loop.call_later(self._seconds, self._expired.cancel)
+
+    async def run(
+        self, attempt: Coroutine[Any, Any, Result], on_overdue: Callable[[asyncio.Task[Result]], None]
+    ) -> Result:
+        """Return the result of an attempt, or cancel it and raise TimeoutError.
+
+        A thread cannot be cancelled, so `on_overdue` then gets the task, which ends when the attempt does.
+        A cancellation is passed on to the attempt, and waits for it until the timeout.
+        """
+        task, cancellation = start_task(attempt), None
+        try:
+            while not (task.done() or self._expired.done()):
+                try:
+                    await asyncio.wait([task, self._expired], return_when=asyncio.FIRST_COMPLETED)
+                except asyncio.CancelledError as error:
+                    task.cancel()
+                    cancellation = error
+        finally:
+            self._timer.cancel()
+            self._expired.cancel()
+        if task.done():
+            return task.result()
+        if cancellation is None:  # a second one would abandon its thread
+            task.cancel()
+        on_overdue(task)
+        raise cancellation or TimeoutError(f"no result within {self._seconds:g} s")
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Stop the timer during the block, and start it anew afterwards."""
+        self._timer.cancel()
+        try:
+            yield
+        finally:
+            if not self._expired.done():
+                self._timer = self._start_timer()
 
 
 async def uncancelled(function: Callable[[], Awaitable[Result]]) -> Result:

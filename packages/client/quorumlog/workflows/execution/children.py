@@ -9,15 +9,14 @@ from __future__ import annotations
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from ..._protocol.entries import Entry
-
-if TYPE_CHECKING:
-    from ..journal.journal import Ended
-    from .execution import Execution
+from ..journal.journal import Journal
+from ..replay.outcomes import Ended
+from ..replay.replay import Replay
 
 REQUESTS_MAX: Final = 10_000
 """The entries of the kind `request` in one journal. Further requests are sent without one."""
@@ -25,8 +24,21 @@ REQUESTS_MAX: Final = 10_000
 logger = logging.getLogger("quorumlog.workflows")
 
 
+class Parent(Protocol):
+    """The execution that makes the calls."""
+
+    gid: str
+    journal: Journal
+    replay: Replay
+    is_leaving: bool
+
+    async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None: ...
+
+
 class Children:
-    def __init__(self, execution: Execution) -> None:
+    """The workflows that one execution has called."""
+
+    def __init__(self, execution: Parent) -> None:
         self.ids: dict[str, bool] = {}
         """The workflows that a rollback cancels, and whether the journal has each yet."""
         self.started: set[str] = set()

@@ -18,63 +18,41 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from math import inf
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 from weakref import proxy
 
-from ..._protocol import payload_digests
-from ..._protocol.entries import FINGERPRINT_NEEDED, Entry
-from ..._protocol.holds import ACCEPT, UNCHECKED
+from ..._protocol.entries import Entry
+from ..._protocol.holds import UNCHECKED
 from ..._protocol.limits import AWAITED_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.state import BARRIERS
 from ...errors import NeedsAttention
-from ...values import InvalidValue, NotStorable, from_json_strict, to_stored
-from ..determinism.ambiguous_steps import AmbiguousSteps
-from ..determinism.child_ids import ChildIds
-from ..determinism.divergence import Divergence
-from ..determinism.fingerprints import Inputs, JournalValues
-from ..determinism.mutations import Activity
-from ..determinism.unusable_results import Withheld
+from ..determinism.comparison import Comparison
+from ..determinism.fingerprints import Inputs
 from ..introspection.tasks import start_task
-from ..journal.connection import Answer, Connection, Home
-from ..journal.journal import Ended, Journal
-from ..migrations.legacy import Legacy
+from ..journal.connection import Answer, Connection
+from ..journal.journal import Journal
 from ..migrations.legacy_replay import LegacyReplay
-from ..migrations.old_steps import OldWorkers
-from ..options import Definition
-from ..replay.identity import is_call_of_workflow, workflow_method
+from ..replay.outcomes import Ended
 from ..replay.replay import Replay
-from ..replay.scopes import Lock, Operation, Work
-from ..runtime.environment import World
+from ..replay.scopes import Operation
 from ..serialization.refusals import describe_bug, reason_to_roll_back, text_of
 from ..signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
 from .attempts import Attempts, uncancelled
-from .children import Children
 from .failures import failure_entry
-from .health import Health
-from .operator_actions import Actions
-from .redeliveries import Redelivery
 from .restores import check_barriers, check_rollback
+from .rollback import CancelChild, Rollback
+from .state import STALL_S, Environment, ExecutionState, Rewind
 
 Result = TypeVar("Result")
-CancelChild: TypeAlias = Callable[[str], Coroutine[Any, Any, Ended]]
 
-DATA_BYTES_MAX: Final = 400_000
-"""The limit of one result. The coordinator accepts requests of 1 MiB, and escaping may double it."""
-ALL_DATA_BYTES_MAX: Final = 6 << 20
+
 STEPS_MAX: Final = 10_000
-STALL_S: Final = 10.0
-"""A replay that waits this long for its function needs attention. It goes on waiting."""
 UNWIND_S: Final = 5.0
 """How long a cancelled function has to end, before its steps are compensated all the same."""
 
 _CLEARING_KINDS: Final = frozenset(("cancel", "retry", "complete", "rewind"))
 """With these entries, the coordinator clears the reason for attention."""
-_OVERDUE: Final = (
-    "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
-    " stopped: end what it waits for, or restart the worker"
-)
 
 _IRREVERSIBLE: Final = (
     "it has failed after its point of no return, and cannot be rolled back. Let the function handle this, run"
@@ -85,89 +63,23 @@ _DROPPED: Final = "workflow %s had returned when a task asked for its %s %s, whi
 logger = logging.getLogger("quorumlog.workflows")
 
 
-class _Rewind(BaseException):
-    """Interrupts an execution, wherever it waits for its function or for its end."""
-
-
-class Execution:
+class Execution(ExecutionState):
     """Connects a workflow's function, its `Replay` and its `Journal`.
 
     Once it is over, it is in no reference cycle. An idle worker never runs the garbage collector, and so
     would keep the memory of the workflows that it has suspended.
     """
 
-    replay: Replay
-    legacy: Legacy
-
     def __init__(
-        self, gid: str, claimed: Answer, connection: Connection, world: World, attempts_max: int
+        self, gid: str, claimed: Answer, connection: Connection, environment: Environment, attempts_max: int
     ) -> None:
-        """After `attempts_max` failures of a step, the workflow needs attention. Retries continue."""
-        self.gid = gid
-        self.claimed = claimed
-        self.payload_digest: str = claimed.get(payload_digests.FIELD, "")
-        """Identifies the request that started it, for barriers. "" if it was stored without one."""
-        self.world = world
-        self.loop = asyncio.get_running_loop()
-        self.began_s = self.loop.time()
-        self.attempts_max = attempts_max
-        self.journal = Journal(connection, gid, claimed, proxy(self))
-        self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
-        self.actions = Actions()
-        self.redelivery = Redelivery(gid, claimed)
-        self.holds: set[str] = {*claimed.get("holds", ())}
-        """What it must wait for after a restore from a backup."""
-        self.home: Home = None
-        """Identifies the cluster. Only a workflow with the same one can be its child."""
-        self.function: Callable[..., Any] | None = None
-        """The workflow's function."""
-        self.arguments: Sequence[object] = ()
-        """Those with which the function was called."""
-        self.withheld = Withheld(gid)
-        self.running: dict[str, Attempts] = {}
-        self.tasks: dict[asyncio.Task[Any], None] = {}
-        """The tasks of the function and of its branches."""
-        self.activity = Activity(self.tasks)
-        self.awaited_children = 0
-        """How many workflows its function is waiting for outside steps."""
-        self.children = Children(proxy(self))
-        self.overdue: dict[asyncio.Task[Any], str] = {}
-        """The attempts that have timed out but not ended, each with the name of its step."""
-        self.lock: Lock | None = None
-        self.hides_values = False
-        """Whether to keep the messages of exceptions out of the reason why it needs attention."""
-        self.may_suspend = True
-        """False once the function has done something that a replay could not repeat."""
-        self.definition: Definition | None = None
-        self.replay_doubt = ""
-        """Why a replay may not behave like this execution, although nothing rules it out; "" if it will."""
-        self.is_suspending = False
-        """Whether it has asked to be suspended, and that has not been declined."""
+        super().__init__(
+            gid, claimed, Journal(connection, gid, claimed, proxy(self)), environment, attempts_max
+        )
+        self._has_begun = False
         self.on_progress: Callable[[Execution], None] = lambda _: None
-        self.is_leaving = False
-        self.has_ended = False
-        """Whether the function has ended, or gets no further step because of a cancel or a rewind."""
-        self.is_draining = False
-        """Whether it waits for its steps before it ends. They then wait for no other workflow."""
-        self._is_open = self._has_begun = False
-        self._must_rewind = False
-        self._halted: Exception | None = None
-        self.divergence: Divergence | None = None
-        self.child_ids: ChildIds | None = None
-        """Both only if there is a journal to replay."""
-        self.journal_values = JournalValues(gid, claimed.get("arguments", "[[], {}]"))
-        self._ambiguous_steps: AmbiguousSteps | None = AmbiguousSteps()
-        """None once an operator has accepted a difference."""
-        self._old_workers = OldWorkers()
-        self._undone: set[str] = set()
-        self._bytes = 0
-        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        self.running: dict[str, Attempts] = {}
         self._stall_check: asyncio.TimerHandle | None = None
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the function gets no further result."""
-        return self.journal.is_closed or self._halted is not None
 
     @property
     def is_busy(self) -> bool:
@@ -208,22 +120,20 @@ class Execution:
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
         self.redelivery.receive(recorded)
-        recorded = recorded and self.withheld.open(self.actions.open(recorded))
+        recorded = recorded and self.unusable_results.open(self.actions.open(recorded))
         if recorded:
             self.children.receive(recorded)
-            self.divergence = Divergence(recorded)
-            if any((entry.kind, entry.type) == ("retry", ACCEPT) for entry in recorded):
-                self._ambiguous_steps = None
-            self.child_ids = ChildIds(recorded, self.gid)
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
                 self._bytes += len(entry.data)
             elif entry.kind == "undone":
-                self._undone.add(entry.id)
+                self.undone.add(entry.id)
         if legacy.entries or legacy.has_run:
             self.replay = LegacyReplay(legacy, recorded, proxy(self))
         else:
             self.replay = Replay(recorded, proxy(self))
+        arguments = self.claimed.get("arguments", "[[], {}]")
+        self.comparison = Comparison(self.gid, arguments, recorded, self.replay)
         self.legacy, self._is_open = legacy, True
         self.replay.is_paused = self.is_leaving or BARRIERS in self.holds
         self.progressed()
@@ -261,14 +171,14 @@ class Execution:
             self._begin_rewind()
         try:
             await self._end(task, returns, cancel_child)
-        except _Rewind:
+        except Rewind:
             await self._rewind()
             await self._end(task, returns, cancel_child)
 
     async def _check_barriers(self) -> None:
         """Replay a restored journal, and start no step until its barriers agree with it. Raises Held."""
         await self.until(lambda: self.replay.is_caught_up)
-        check = start_task(check_barriers(self, self._undone))
+        check = start_task(check_barriers(self, self.undone))
         check.add_done_callback(lambda _: self.progressed())
         try:
             await self.until(lambda: check.done() or BARRIERS not in self.holds)
@@ -303,14 +213,14 @@ class Execution:
                 raise Halted(_IRREVERSIBLE.format(reason=reason))
         else:
             result = self.encode(task.result(), "the result of the workflow", returns)
-            self.check_output(result, "its result")
+            self.comparison.check_output(result, "its result")
             await self._end_steps_under_lock()
             self.journal.set_status("succeed", result)
             await self.until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
         check_rollback(self, replay.rollback.data if replay.rollback else reason)
         await self._end_steps(task, reason)
-        await self._undo_all(cancel_child)
+        await self._rollback().run(cancel_child)
         self.journal.set_status("failed", reason)
         await self.until(lambda: False)
         raise AssertionError
@@ -335,7 +245,7 @@ class Execution:
         """Begin a new journal. Raises Gone once that is stored, and returns "" if a cancel came first."""
         if self.redelivery.earlier_digest:  # the new journal would not say so
             raise self.redelivery.held("it cannot continue as new")
-        self.check_output(request.arguments, "continue_as_new")
+        self.comparison.check_output(request.arguments, "continue_as_new")
         replay = self.replay
         self._drain()  # the losers of a race
         await self._end_steps_under_lock()
@@ -357,7 +267,7 @@ class Execution:
         if self.lock is not None:
             self._drain()
             await self.until(lambda: not self.running or self.replay.rollback is not None)
-            await self._wait_for_overdue()
+            await self.wait_for_overdue()
 
     def _drain(self) -> None:
         """Let running steps end, but not wait for other workflows, which may take any time."""
@@ -382,7 +292,7 @@ class Execution:
         for attempts in self.running.values():
             attempts.stop(interrupt=attempts.awaited_children > 0 or not attempts.operation.undo_needs_result)
         if is_bug:
-            now = self.world.unix_ms()
+            now = self.environment.unix_ms()
             self.journal.append(failure_entry(error)._replace(began=now, ended=now))
         self.journal.flag(self._for_operators(text))
         with suppress(Gone):
@@ -397,11 +307,6 @@ class Execution:
         if is_bug:
             raise error
         raise NeedsAttention(self.gid, text) from error.__cause__
-
-    def _for_operators(self, text: str) -> str:
-        """Cut an error's text if values are hidden. It quotes them only after its first colon."""
-        summary = text.partition(":")[0]
-        return summary if self.hides_values and summary != "nondeterminism" else text
 
     def leave(self) -> None:
         """Start no further step, because the worker is shutting down."""
@@ -428,9 +333,7 @@ class Execution:
         self._stop_function()
         if self._is_open:
             self.replay.discard()
-            self._ambiguous_steps = None
-            if self.divergence:
-                self.divergence.discard()
+            self.comparison.discard()
         self.progressed()
 
     def _warn_if_dropped(self, operation: Operation) -> None:
@@ -438,12 +341,6 @@ class Execution:
         if operation.work and not (operation.is_running or operation.work.only_waits):
             step = operation.entry
             logger.warning(_DROPPED, self.gid, step.type, redact(step.name))
-
-    def halt(self, error: Halted) -> None:
-        self._halted = self._halted or error
-        if self._is_open:
-            self.replay.is_paused = True
-        self.progressed()
 
     def _stop_function(self) -> None:
         self.activity.pause_watches()
@@ -462,12 +359,15 @@ class Execution:
 
     # --- the rollback ---------------------------------------------------------------------------------------
 
+    def _rollback(self) -> Rollback:
+        return Rollback(self, self._track, self.running)
+
     async def _end_steps(self, function: asyncio.Task[Any], reason: str) -> None:
         """Store the decision to roll back, and wait until no step runs and the function has ended."""
         replay = self.replay
         if replay.rollback is None:
             is_busy = self.running or self.overdue or self.children.ids or not self.journal.is_idle
-            if not (is_busy or self._compensations()):
+            if not (is_busy or self._rollback().compensations()):
                 return
             replay.record_closures()
             self.journal.append(Entry("rollback", data=reason))
@@ -481,117 +381,7 @@ class Execution:
             async with asyncio.timeout(UNWIND_S):
                 await self.until(lambda: not self.tasks)
         self._stop_function()
-        await self._wait_for_overdue()
-
-    async def _undo_all(self, cancel_child: CancelChild) -> None:
-        """Roll the children back, compensate the steps, and report what the journal does not show of that."""
-        children = [*self.children.ids]
-        ended = await self._unless_over(asyncio.gather(*map(cancel_child, children)))
-        ends = dict(zip(children, ended, strict=True))
-        succeeded = {gid for gid, end in ends.items() if end.succeeded}
-        without_result = {gid for gid, end in ends.items() if end.is_rolled_back or end.is_missing}
-        for operation, data, is_done in self._compensations():
-            if not is_done and self._only_awaited(operation, without_result):
-                continue  # the child has never begun, or its own compensations have run
-            late = None if is_done else await self._late_result(operation, succeeded)
-            await self._compensate(operation, late or data, is_done=is_done or late is not None)
-        if any(end.is_stopped for end in (*ended, *self.children.cancelled)):
-            self.journal.mark_stopped()
-        has_left_work = self._may_have_run_unrecorded() or self.children.may_be_committed(ends, self._undone)
-        self.journal.report_effects(may_be_committed=has_left_work or bool(self.withheld.changed))
-
-    def _may_have_run_unrecorded(self) -> bool:
-        """Return whether any worker may have begun a step that has no entry: only its end is recorded."""
-        is_resumed = self.claimed["claim"] > 1
-        return any(
-            step.entry.type == "step" and not step.entry.undo and (step.may_have_run or is_resumed)
-            for step in self.replay.operations.values()
-            if not (step.is_begun or step.id in self.replay.outcomes)
-        )
-
-    async def _wait_for_overdue(self) -> None:
-        """Wait for the threads of attempts that have timed out. They could overtake their compensation."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(STALL_S):
-                await self.until(lambda: not self.overdue)
-        if self.overdue:
-            self.health.flag("overdue", _OVERDUE.format(name=next(iter(self.overdue.values()))))
-            await self.until(lambda: not self.overdue)
-            self.health.flag("overdue", "")
-
-    def _compensations(self) -> list[tuple[Operation, str, bool]]:
-        """Return the steps to compensate, in order, each with its result and whether it has succeeded.
-
-        A step that has begun and has no outcome may have had its effect at any time, so it comes first.
-        """
-        found = []
-        for number, operation in enumerate(self.replay.operations.values()):
-            position, outcome = self.replay.outcomes.get(operation.id, (inf, None))
-            is_unsure = outcome is None or outcome.kind == "failed"
-            if is_unsure and operation.entry.undo and (result := self._given_result(operation, "action")):
-                outcome = Entry("done", data=result)
-            is_done = outcome is not None and outcome.kind == "done"
-            if operation.id in self._undone or not (
-                is_done or (outcome.unsure if outcome else operation.may_have_run)
-            ):
-                continue
-            recorded = self.replay.recorded.get(operation.id, operation.entry)
-            if operation.entry.undo:
-                found.append(
-                    ((position, number), operation, outcome.data if outcome and is_done else "null", is_done)
-                )
-            elif recorded.undo:
-                raise Halted(
-                    f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it"
-                    " has none. A worker with the old code can roll it back"
-                )
-        return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
-
-    def _only_awaited(self, step: Operation, children: set[str]) -> bool:
-        """Return whether a step did nothing but wait for one of these children, as `child.run` does.
-
-        That includes a `child.run` that has not got as far as naming its child.
-        """
-        own, function = self.children.of_step(step.id), step.function
-        method = workflow_method(function) if function else ""
-        if method == "run" and not self.children.has_run_any(step.entry):
-            return True
-        return bool(own) and own <= children and method in ("run", "result")
-
-    async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
-        """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.
-
-        Without the result, the compensation would take the children for rolled back.
-        """
-        assert operation.work is not None
-        children = self.children.of_step(operation.id)
-        may_repeat = operation.work.retry.attempts is None or is_call_of_workflow(operation.entry)
-        if not (operation.undo_needs_result and may_repeat and children and children <= succeeded):
-            return None
-        await self.until(lambda: not self.is_leaving)
-        self._track(attempts := Attempts(self, operation, is_late=True))
-        await self.until(lambda: operation.id not in self.running)
-        await self._wait_for_overdue()
-        return attempts.outcome.data if attempts.outcome and attempts.outcome.kind == "done" else None
-
-    async def _compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
-        operations = self.replay.operations.values()
-        moved = (each for each in operations if each.twin and each.twin.id == operation.id)
-        asked = next(moved, operation) if operation.twin else operation
-        work = asked.work
-        assert work is not None
-        undo = work.undo
-        assert undo is not None
-
-        def compensate() -> Awaitable[Any]:
-            if self.divergence:
-                self.divergence.check_compensation(operation.entry)
-            self.withheld.check_undo(operation, data, is_done=is_done)
-            return undo(data, is_done)
-
-        await self.until(lambda: not self.is_leaving)
-        self._track(Attempts(self, operation, Work(compensate)))
-        await self.until(lambda: operation.id in self._undone and self.journal.is_idle)
+        await self.wait_for_overdue()
 
     # --- what operators ask for -----------------------------------------------------------------------------
 
@@ -615,10 +405,11 @@ class Execution:
         self._stop_function()
         for operation in replay.operations.values():  # or the function's end would stop their compensations
             replay.give_up(operation)
-        await self._wait_for_overdue()
-        for operation, data, is_done in self._compensations():
+        await self.wait_for_overdue()
+        rollback = self._rollback()
+        for operation, data, is_done in rollback.compensations():
             if replay.rollback is None and self._is_later(operation):
-                await self._compensate(operation, data, is_done=is_done)
+                await rollback.compensate(operation, data, is_done=is_done)
         self.journal.end_rewind()
         await self.until(lambda: replay.rollback is not None)
 
@@ -628,30 +419,8 @@ class Execution:
 
     def _complete(self, attempts: Attempts) -> None:
         """Stop the attempts of a step if an operator has completed it."""
-        if result := self._given_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
+        if result := self.given_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
             attempts.complete(result)
-
-    def _given_result(self, operation: Operation, op: str) -> str:
-        """Return the result with which an operator has completed a step, as JSON; "" if none has.
-
-        One that the function could not use needs attention instead. As an outcome, it would be final.
-        """
-        request = self.actions.completions.get((operation.id, op))
-        if request is None or operation.work is None:
-            return ""
-        is_known = operation.is_begun or operation.id in self.replay.recorded
-        if not is_known and request.name != redact(operation.entry.name):  # new code has another step here
-            return ""
-        if op == "compensate":
-            return "null"
-        try:
-            value = from_json_strict(request.data, operation.work.returns)
-            return self.encode(value, "it", operation.work.returns)
-        except (InvalidValue, Halted) as error:
-            call = f"{operation.id}/action, {redact(operation.entry.name)}"
-            why = self._for_operators(str(error))
-            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {why}")
-            return ""
 
     # --- what the function asks for -------------------------------------------------------------------------
 
@@ -679,7 +448,9 @@ class Execution:
                     )
                 replay.ask(operation)
                 if inputs is not None:
-                    self._compare(operation, inputs)
+                    self.comparison.check_step(
+                        operation, inputs, is_rewinding=self.actions.rewind is not None
+                    )
                     inputs = None
             except Halted as error:
                 self.halt(error)
@@ -690,8 +461,8 @@ class Execution:
             try:
                 entry = await operation.result
                 self.activity.pause_watches(operation.result)
-                if entry and not self._is_withheld(entry):
-                    self.journal_values.add(entry.data if entry.kind == "done" else "")
+                if entry and not self._is_unusable(entry):
+                    self.comparison.journal_values.add(entry.data if entry.kind == "done" else "")
                     return entry
             except asyncio.CancelledError:
                 if not self.is_over:
@@ -701,59 +472,18 @@ class Execution:
         await asyncio.sleep(0)  # a function that catches everything in a loop must not block the event loop
         raise Gone if self.is_over else Cancelled
 
-    def _is_withheld(self, outcome: Entry) -> bool:
+    def _is_unusable(self, outcome: Entry) -> bool:
         """Halt instead of going on without a step's change. A rollback or a rewind starts no new step."""
-        if outcome.id not in self.withheld.changed or self.replay.has_rollback or self.actions.rewind:
+        if outcome.id not in self.unusable_results.changed or self.replay.has_rollback or self.actions.rewind:
             return False
-        self.halt(self.withheld.halt_for(outcome))
+        self.halt(self.unusable_results.halt_for(outcome))
         return True
-
-    def _compare(self, step: Operation, inputs: Inputs) -> None:
-        """Put the fingerprint of a step into its entry, and compare it with the others. Raises Halted."""
-        replay, entry, digest = self.replay, step.entry, inputs.digest
-        if digest.arguments:
-            entry = entry._replace(arguments=digest.text(), fields=digest.fields)
-        if inputs.parts.fields:
-            fingerprint, values = inputs.fingerprint.encode(), [each.text for each in inputs.parts.values]
-            is_concurrent = step.id in replay.task_ids or not step.id.isdecimal()
-            if is_concurrent and self._old_workers.would_confuse(entry, digest, fingerprint, values):
-                fingerprint, step.is_recorded_at_once = inputs.fingerprint.encode(FINGERPRINT_NEEDED), True
-            entry = entry._replace(sibling=fingerprint)
-        step.entry = entry
-        is_ending = self.divergence is not None and (replay.has_rollback or self.actions.rewind is not None)
-        if self.divergence:
-            self.divergence.check(step, inputs, replay.patches, is_ending=is_ending)
-        if self._ambiguous_steps:
-            self._ambiguous_steps.add(entry, inputs, is_new=not (step.is_recorded or is_ending))
-
-    def compare_call(self, call: Entry, recorded: Entry | None, inputs: Inputs, *, is_new: bool) -> None:
-        """Compare the data of a call of another workflow, as that of a step. Raises Halted."""
-        if self.divergence and not self.replay.has_rollback:
-            if is_new:
-                self.divergence.check_new_call(call, inputs)
-            elif recorded is not None:
-                self.divergence.check_call(recorded, inputs)
-
-    def check_output(self, data: str, target: str) -> None:
-        """Raise Halted if JSON that leaves the workflow has a value that only this replay has."""
-        if self.divergence and not self.replay.has_rollback:
-            self.divergence.check_output(data, target)
-
-    def branch_id(self, step: Entry) -> str:
-        """Return the id by which a barrier knows a step. Its compensation may be that of its twin."""
-        operation = self.replay.operations.get(step.id)
-        return self.actions.branch_id((operation and operation.twin) or step)
-
-    def fail(self, error: Halted) -> NoReturn:
-        """Halt the workflow from within its function, which must not be able to catch the reason."""
-        self.halt(error)
-        raise Gone
 
     async def listen(self, thread: Future[Result]) -> Result:
         """Wait for the next message from the thread of a blocking workflow function."""
         self.activity.computing += 1
         try:
-            return await self.world.listen(thread)
+            return await self.environment.listen(thread)
         finally:
             self.activity.computing -= 1
             self.progressed()
@@ -763,55 +493,7 @@ class Execution:
         if not (self.is_over or self.replay.has_later_step):
             self.journal.set_progress(data)
 
-    async def record_attempt(self, operation: Operation, number: int) -> None:
-        """Store that another attempt of a step begins. Raises Gone."""
-        self.append(Entry("attempt", operation.id, attempts=number))
-        await self.until(lambda: operation.attempts == number, unless_halted=False)
-
-    def withdraw_attempt(self, operation: Operation, number: int) -> None:
-        """Store that a recorded attempt is not made after all, so that it does not count against a limit."""
-        if operation.work is not None and operation.work.retry.attempts is not None:
-            self.append(Entry("attempt", operation.id, attempts=number - 1))
-
-    def note_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
-        """Keep an attempt that has timed out, until it has ended."""
-
-        def forget(_: object) -> None:
-            del self.overdue[attempt]
-            if not attempt.cancelled():
-                attempt.exception()  # its step has counted it as failed already
-            self.progressed()
-
-        self.overdue[attempt] = name
-        attempt.add_done_callback(forget)
-
-    def encode(self, value: Any, what: str, annotation: Any) -> str:
-        """Return a result in its stored form. Raises Halted if it has none, or is too large."""
-        try:
-            data = to_stored(value, what, annotation)
-        except NotStorable as error:
-            raise Halted(str(error)) from None
-        if not self.take_room(data):
-            raise Halted(
-                f"{what} has {len(data)} bytes as JSON. One may have {DATA_BYTES_MAX}, and all together"
-                f" {ALL_DATA_BYTES_MAX}. Store it elsewhere, and return a reference"
-            )
-        return data
-
-    def take_room(self, data: str) -> bool:
-        """Return whether the journal has room for a result, and count it then."""
-        has_room = len(data) <= DATA_BYTES_MAX and self._bytes + len(data) <= ALL_DATA_BYTES_MAX
-        self._bytes += len(data) if has_room else 0
-        return has_room
-
-    def attempt(self, attempts: Attempts, action: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
-        """Make one attempt of a step. `quorumlog.testing` overrides this to inject faults."""
-        return action()
-
     # --- what the replay and the journal ask for ------------------------------------------------------------
-
-    def append(self, entry: Entry) -> None:
-        self.journal.append(entry if entry.kind == "closed" else entry._replace(began=self.world.unix_ms()))
 
     def drop_timers(self, timers: Sequence[str]) -> None:
         if not self.replay.is_replaying:  # otherwise an earlier worker has done that, or they fire unnoticed
@@ -876,7 +558,7 @@ class Execution:
         elif entry := attempts.outcome:
             self.journal.append(entry)
             if attempts.is_undo:
-                self._undone.add(operation.id)
+                self.undone.add(operation.id)
             if self._halted is None:
                 self.health.note_progress()
         elif operation.scope.is_closed and not attempts.is_undo:
@@ -888,10 +570,8 @@ class Execution:
     # --- waiting --------------------------------------------------------------------------------------------
 
     def progressed(self) -> None:
-        """Wake those whose condition may hold now."""
-        for waiter, condition in self._waiters.items():
-            if not waiter.done() and (self.is_over or condition()):
-                waiter.set_result(None)
+        """Also let the health check and the worker see the change."""
+        super().progressed()
         if self._is_open and not self.is_over:
             self.health.watch(self._only_waits, self._has_steps)
             self.on_progress(self)
@@ -908,33 +588,6 @@ class Execution:
         return not self.replay.is_caught_up or any(
             not (each.only_waits or each.awaited_children) for each in self.running.values()
         )
-
-    async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None:
-        """Wait for a condition. Raises Gone once the claim is over, and the error that halts the workflow."""
-        while True:
-            if self.journal.is_closed:
-                raise Gone
-            if unless_halted and self._halted is not None:
-                raise self._halted
-            if unless_halted and self._must_rewind:
-                raise _Rewind
-            if condition():
-                return
-            waiter = asyncio.get_running_loop().create_future()
-            self._waiters[waiter] = condition
-            try:
-                await waiter
-            finally:
-                del self._waiters[waiter]
-
-    async def _unless_over(self, work: asyncio.Future[Result]) -> Result:
-        work.add_done_callback(lambda _: self.progressed())
-        try:
-            await self.until(work.done)
-            return work.result()
-        finally:
-            work.cancel()
-            work.add_done_callback(lambda _: work.cancelled() or work.exception())  # or asyncio would log it
 
     def _check_for_stall(self, last_position: int) -> None:
         """The function may await things that are no steps, so a replay cannot know that it waits in vain."""

@@ -8,11 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from ..._protocol.entries import OUTCOME_KINDS, Entry
+from ..._protocol.hints import tx_command
+from ..._protocol.holds import ROLLBACK_HELD
 from ..._protocol.rewinds import split_void
 from ..replay.identity import is_same_step
+from ..signals import Held
 
 
-class Actions:
+class OperatorActions:
     """It learns of entries as they arrive, before they are handed to the function, which never sees these."""
 
     def __init__(self) -> None:
@@ -69,3 +72,15 @@ class Actions:
 def _may_still_take_effect(last: Entry) -> bool:
     """Return whether a run has an unknown outcome, and no compensation that has blocked its late attempts."""
     return last.kind in ("begun", "failed") and not last.undo
+
+
+def held_rollback(gid: str, detail: str) -> Held:
+    """Return the error for a rollback that needs an operator's consent."""
+    return Held(
+        f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"
+        f" run `{release_command(gid)}`. {detail}"
+    )
+
+
+def release_command(gid: str) -> str:
+    return tx_command("release", gid, options="--reason TEXT")

@@ -19,7 +19,7 @@ from ..._protocol.state import ROLLBACK
 from ...errors import Refused
 from ..replay.scopes import Operation
 from ..signals import Held
-from .restores import held_rollback
+from .operator_actions import held_rollback
 
 _WITH_BARRIER: Final = ("transaction", "post")
 _WITHOUT_BARRIER: Final = ("step", "start", "run", "send")

@@ -11,21 +11,19 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container
 from contextvars import Context
 from itertools import count
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
-from ..._protocol.hints import tx_command
-from ..._protocol.holds import CONTRADICTED, ROLLBACK_HELD, UNCHECKED
+from ..._protocol.holds import CONTRADICTED, UNCHECKED
 from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
 from ..._protocol.state import ROLLBACK
 from ...errors import Refused
 from ..introspection.tasks import start_task
 from ..signals import Held
-
-if TYPE_CHECKING:
-    from .execution import Execution
+from .operator_actions import held_rollback, release_command
+from .state import ExecutionState
 
 _State: TypeAlias = Literal["done", "undone", "missing"]
 
@@ -37,7 +35,7 @@ _FINDINGS: Final = {
 }
 
 
-async def check_barriers(execution: Execution, undone: Container[str]) -> None:
+async def check_barriers(execution: ExecutionState, undone: Container[str]) -> None:
     """Ask the barrier of each recorded step that has succeeded. This has no effect. Raises Held."""
     replay, unchecked = execution.replay, None
     for operation in [*replay.operations.values()]:
@@ -58,30 +56,23 @@ async def check_barriers(execution: Execution, undone: Container[str]) -> None:
     if unchecked and not replay.has_rollback:
         raise Held(
             f"{UNCHECKED}: {_named(unchecked)}, may have been undone after the backup, and its participant"
-            f" cannot be asked. If the step still stands, run `{_release(execution.gid)}`"
+            f" cannot be asked. If the step still stands, run `{release_command(execution.gid)}`"
         )
 
 
-def check_refusal(execution: Execution, step: Entry, refusal: Refusal) -> None:
+def check_refusal(execution: ExecutionState, step: Entry, refusal: Refusal) -> None:
     """Raise Held if a barrier refuses a step because the original cluster has undone it."""
     if step.type in ("transaction", "post") and refusal.is_compensated:
         check_rollback(execution, f"{_named(step)}, {_FINDINGS['undone']}, and so is refused")
 
 
-def check_rollback(execution: Execution, reason: str) -> None:
+def check_rollback(execution: ExecutionState, reason: str) -> None:
     """Raise Held if a rollback needs an operator's consent."""
     if ROLLBACK in execution.holds:
         raise held_rollback(execution.gid, f"The reason for the rollback: {reason}")
 
 
-def held_rollback(gid: str, detail: str) -> Held:
-    return Held(
-        f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"
-        f" run `{_release(gid)}`. {detail}"
-    )
-
-
-async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
+async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
     """Return what a barrier knows of a step. Failures are retried, like those of the step itself."""
     for failures in count(1):
         try:
@@ -97,22 +88,18 @@ async def _ask(execution: Execution, step: Entry, look_up: Callable[[], Awaitabl
                 execution.health.flag(
                     UNCHECKED,
                     f"{UNCHECKED}: asking the barrier of {_named(step)}, fails with {type(error).__name__},"
-                    f" and is retried. To go on without the check, run `{_release(execution.gid)}`",
+                    f" and is retried. To go on without the check, run `{release_command(execution.gid)}`",
                 )
         await asyncio.sleep(backoff_s(failures - 1, first_s=0.5, max_s=10))
     return "done"
 
 
-def _contradiction(execution: Execution, step: Entry, state: _State) -> Held:
+def _contradiction(execution: ExecutionState, step: Entry, state: _State) -> Held:
     return Held(
         f"{CONTRADICTED}: {_named(step)}, {_FINDINGS[state]}. Roll the workflow back or stop it, or correct"
-        f" the data and run `{_release(execution.gid)}`"
+        f" the data and run `{release_command(execution.gid)}`"
     )
 
 
 def _named(step: Entry) -> str:
     return f"step {step.id}, {redact(step.name)}"
-
-
-def _release(gid: str) -> str:
-    return tx_command("release", gid, options="--reason TEXT")

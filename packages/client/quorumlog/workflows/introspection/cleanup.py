@@ -11,28 +11,65 @@ import asyncio
 import dis
 import inspect
 import linecache
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Mapping
 from contextlib import aclosing, closing, nullcontext, suppress
 from functools import lru_cache
-from itertools import islice, pairwise
+from itertools import dropwhile, islice, pairwise
+from threading import get_ident
 from types import CodeType, FrameType
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from .shared_state import package_of
+from .tasks import frames_of
 
+Threads: TypeAlias = Mapping[object, list[FrameType]]
+
+_ENGINE: Final = ("quorumlog", "asyncio", "threading")
+"""The packages whose own cleanup code does not count."""
 _HANDLER: Final = dis.opmap["PUSH_EXC_INFO"]
 """Every `except`, `finally` and exit of `with` begins with this instruction."""
 
 
-def frames_of(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    """Yield the frames of a waiting task, outermost first."""
-    coroutine: Any = task.get_coro()
-    while frame := getattr(coroutine, "cr_frame", None):
-        yield frame
-        coroutine = coroutine.cr_await
+def has_cleanup_within(task: asyncio.Task[Any], function: Callable[..., Any]) -> bool:
+    """Return whether cleanup code is pending in the coroutines that `function` awaits in a task."""
+    frames = [*dropwhile(lambda frame: frame.f_code is not function.__code__, frames_of(task))]
+    return any(map(_pending_cleanup, frames[1:]))
 
 
-def pending_cleanup(frame: FrameType) -> str:
+def blocked_threads(wait: Callable[..., Any]) -> Threads:
+    """Return the frames of each thread that is in the method `wait`, by the object that it waits on."""
+    found, others = {}, sys._current_frames()
+    del others[get_ident()]  # this frame would refer to itself, and keep its callers' variables in memory
+    for innermost in others.values():
+        frame: FrameType | None = innermost
+        while frame is not None and frame.f_code is not wait.__code__:
+            frame = frame.f_back
+        if frame is not None:
+            frames = found[frame.f_locals["self"]] = list[FrameType]()
+            while frame := frame.f_back:
+                frames.append(frame)
+    return found
+
+
+def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: Threads) -> str:
+    """Describe the first cleanup code of the user that is pending in a task; "" if there is none.
+
+    Where the task is in the function `in_thread`, that includes the thread that waits on its `channel`.
+    """
+    frames = [*frames_of(task)]
+    for frame in frames:
+        if frame.f_code is in_thread.__code__:
+            if (thread := threads.get(frame.f_locals["channel"])) is None:
+                return "the cleanup code of a thread"
+            frames += thread
+        elif package_of(frame.f_globals.get("__name__")) not in _ENGINE:
+            if cleanup := _pending_cleanup(frame):
+                return cleanup
+    return ""
+
+
+def _pending_cleanup(frame: FrameType) -> str:
     """Describe the code that would run if a waiting frame were cancelled; "" if there is none."""
     code = frame.f_code
     if not _has_handlers(code):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
@@ -74,3 +75,9 @@ def _literals(code: CodeType | None) -> frozenset[str]:
         pending += each.co_consts if isinstance(each, CodeType) else ()
         pending += each if isinstance(each, tuple | frozenset) else ()
     return frozenset(str(each) for each in pending if isinstance(each, str | int))
+
+
+def look_up(origin: str) -> object:
+    """Return the function or class at an origin, if its module is loaded. This imports nothing."""
+    module, _, path = origin.partition(":")
+    return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))

@@ -20,7 +20,7 @@ from .functions import closure_of, globals_of, unwrap
 VISITS_MAX: Final = 100_000
 """Objects that one search looks at, nearest first, and data before code. It blocks the event loop."""
 ATTRIBUTE_LEVELS: Final = 3
-"""How many attributes `Surroundings.widen` follows, as from a global variable to `app.shop.catalog.items`."""
+"""How many attributes `SharedObjects.widen` follows, as from a global to `app.shop.catalog.items`."""
 
 _CODE: Final = (ModuleType, type, FunctionType)
 _FRAMES: Final = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
@@ -54,7 +54,7 @@ def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any]
     return found
 
 
-class Surroundings:
+class SharedObjects:
     """What is quickly known of the code around a step."""
 
     def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> None:

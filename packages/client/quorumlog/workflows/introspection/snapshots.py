@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from uuid import UUID
 
 from .functions import bound_to
-from .shared_state import Surroundings, is_library, package_of
+from .shared_state import SharedObjects, is_library, package_of
 
 SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
@@ -168,24 +168,26 @@ class Snapshot:
     ORM and of the application's own classes, and what functions are bound to.
     """
 
-    def __init__(self, values: Sequence[Any], surroundings: Surroundings, *, is_deep: bool = False) -> None:
+    def __init__(
+        self, values: Sequence[Any], shared_objects: SharedObjects, *, is_deep: bool = False
+    ) -> None:
         self.values = values
-        self._surroundings, self._is_deep = surroundings, is_deep
+        self._shared_objects, self._is_deep = shared_objects, is_deep
         self._groups: list[_Group] = []
         self.unrecorded: dict[int, object] = {}
         """The other objects that it has met, such as clients, by their ids. They may change unnoticed."""
         if not self._record(SMALL_PARTS_MAX):
-            surroundings.widen()
+            shared_objects.widen()
             self._record(None)
 
     def _record(self, parts_max: int | None) -> bool:
         """Record the values level by level. Return False if they have more than `parts_max` parts."""
         self._groups, self.unrecorded = [], {}
-        level, seen, parts = [*_by_class(self.values)], {*self._surroundings.shared_ids}, 0
+        level, seen, parts = [*_by_class(self.values)], {*self._shared_objects.shared_ids}, 0
         while level:
             following = []
             for kind, found in level:
-                role, objects = _role(kind, self._surroundings.packages), _without(seen, found)
+                role, objects = _role(kind, self._shared_objects.packages), _without(seen, found)
                 if role == "opaque" or not (role == "data" or self._is_deep):
                     self.unrecorded.update(zip(map(id, objects), objects, strict=True))
                     continue

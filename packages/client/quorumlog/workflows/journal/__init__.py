@@ -1,1 +1,4 @@
-"""A workflow's journal as its owner sees it, and the connection to the coordinator that stores it."""
+"""A workflow's journal, which Temporal calls its event history, as its owner sees it.
+
+`journal.py` appends and fetches entries. `connection.py` batches the commands of all workflows.
+"""

@@ -24,7 +24,7 @@ from ..introspection.tasks import start_task
 
 Answer: TypeAlias = Mapping[str, Any]
 """The answer to a command. Its field `is` says which kind."""
-Home: TypeAlias = str | Sequence[str] | None
+Cluster: TypeAlias = str | Sequence[str] | None
 """The URLs with which a worker or a client was created. They identify its cluster."""
 
 UNPACED_BATCHES: Final = 2

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextvars import Context
 from itertools import islice
 from math import inf
-from typing import Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
@@ -19,6 +19,7 @@ from ...errors import TransactionError
 from ..introspection.tasks import start_task
 from ..migrations.legacy import Legacy, convert
 from ..replay.inbox import Inbox
+from ..replay.outcomes import Ended
 from ..signals import Gone, Halted
 from .connection import Answer, Connection
 
@@ -29,30 +30,6 @@ TIMER_S_MAX: Final = 3_600
 """A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
 
 logger = logging.getLogger("quorumlog.workflows")
-
-
-class Ended(NamedTuple):
-    """The final outcome of a workflow."""
-
-    succeeded: bool
-    text: str
-    """The result as JSON, or the reason for the rollback."""
-    is_stopped: bool = False
-    """Whether an operator stopped it without compensation."""
-    ack: Mapping[str, str] | None = None
-    """What the coordinator has said about the ack policy, if that was not met."""
-    is_rolled_back: bool = False
-    """Whether its compensations are known to have run."""
-    may_be_committed: bool | None = None
-    """Whether some of its work may stand. None if the coordinator has not said."""
-    is_missing: bool = False
-    """For a child that a rollback has cancelled: whether it is certain that it was never created."""
-
-    @classmethod
-    def of(cls, answer: Answer) -> Ended:
-        succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
-        ended = cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
-        return ended._replace(may_be_committed=answer.get("may_be_committed"))
 
 
 class Reader(Protocol):

@@ -1,5 +1,5 @@
-"""The code that reads only old stored forms: those of workflows that began without a journal.
+"""The code that reads only old stored forms.
 
-legacy.py          converts their outcomes and their mailbox into entries
-legacy_replay.py   replays these entries
+`legacy.py` converts what a workflow without a journal has stored into entries, and `legacy_replay.py` replays
+these. `old_steps.py` compares steps with entries that have no fingerprint, by `digests.py`.
 """

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable
-from functools import partial, reduce
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from ..._protocol.entries import ORIGINS_OF_CALLS, Entry
-from ..introspection.functions import names_in
+from ..introspection.functions import look_up, names_in
 from ..serialization.arguments import workflow_of
 
 NAMED: Final = "named"
@@ -78,12 +77,6 @@ def _is_same_function(recorded: str, asked: str) -> bool:
         return before <= now or now <= before
     found = look_up(recorded)
     return found is None or found is look_up(asked)
-
-
-def look_up(origin: str) -> object:
-    """Return the function or class at an origin, if its module is loaded. This imports nothing."""
-    module, _, path = origin.partition(":")
-    return reduce(lambda owner, name: getattr(owner, name, None), path.split("."), sys.modules.get(module))
 
 
 def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:

@@ -1,12 +1,36 @@
-"""Converts between the end of a workflow and the outcome of a step that has awaited it."""
+"""The end of a workflow, and its conversion to and from the outcome of a step that has awaited it."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 from ..._protocol.entries import Entry, Kind
 from ...errors import Stopped
-from ..journal.journal import Ended
+
+
+class Ended(NamedTuple):
+    """The final outcome of a workflow."""
+
+    succeeded: bool
+    text: str
+    """The result as JSON, or the reason for the rollback."""
+    is_stopped: bool = False
+    """Whether an operator stopped it without compensation."""
+    ack: Mapping[str, str] | None = None
+    """What the coordinator has said about the ack policy, if that was not met."""
+    is_rolled_back: bool = False
+    """Whether its compensations are known to have run."""
+    may_be_committed: bool | None = None
+    """Whether some of its work may stand. None if the coordinator has not said."""
+    is_missing: bool = False
+    """For a child that a rollback has cancelled: whether it is certain that it was never created."""
+
+    @classmethod
+    def of(cls, answer: Mapping[str, Any]) -> Ended:
+        succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
+        ended = cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
+        return ended._replace(may_be_committed=answer.get("may_be_committed"))
 
 
 def entry_of(gid: str, ended: Ended) -> Entry:

@@ -1,1 +1,5 @@
-"""What workflows run on: the clock, threads, the background event loop and concurrency slots."""
+"""What workflows run on: the clock, concurrency slots, and the threads of blocking code.
+
+The engine always runs on an event loop, which `background.py` provides to programs without one. A blocking
+workflow has its own thread (`workflow_threads.py`), and blocking steps share `thread_pool.py`.
+"""

@@ -14,7 +14,7 @@ from weakref import WeakMethod
 from ...loops import start_loop
 from .completion_order import CLOCK
 from .thread_pool import may_wait_for
-from .workflow_threads import current_waiting
+from .workflow_threads import current_channel
 
 Result = TypeVar("Result")
 
@@ -71,19 +71,19 @@ def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False)
 
     That of a workflow function is awaited by the function's own task, like that of an async function.
     """
-    if waiting := current_waiting():
-        return waiting.wait(request)
+    if channel := current_channel():
+        return channel.wait(request)
     return result(submit(request) if awaits_workflow else begin(request))
 
 
 def submit(request: Coroutine[Any, Any, Result]) -> Future[Result]:
     """Schedule a request that awaits a workflow. A step or a branch may then block on the future."""
-    return may_wait_for(begin(_as_foreign_wait(request) if current_waiting() else request))
+    return may_wait_for(begin(_as_external_wait(request) if current_channel() else request))
 
 
-async def _as_foreign_wait(request: Coroutine[Any, Any, Result]) -> Result:
+async def _as_external_wait(request: Coroutine[Any, Any, Result]) -> Result:
     clock = CLOCK.get()
-    with clock.foreign_wait() if clock else nullcontext():
+    with clock.external_wait() if clock else nullcontext():
         return await request
 
 

@@ -20,10 +20,10 @@ from typing import Final
 _TICKS: Final = count(1)
 
 
-class Clock:
+class LogicalClock:
     """The logical clock of one branch."""
 
-    def __init__(self, changed: asyncio.Event, parent: Clock | None) -> None:
+    def __init__(self, changed: asyncio.Event, parent: LogicalClock | None) -> None:
         """It sets `changed` whenever its `earliest_end` may have changed."""
         self.time = 0
         """When the branch was last woken; 0 if it has not waited yet."""
@@ -31,13 +31,13 @@ class Clock:
         self._changed = changed
         self._parent = parent
         self._is_running = self._is_computing = False
-        self._joined: Sequence[Clock] = ()
-        self._foreign_waits = 0
+        self._joined: Sequence[LogicalClock] = ()
+        self._external_waits = 0
 
     @property
     def earliest_end(self) -> float:
         """The earliest time at which the branch can end; infinity if something must wake it first."""
-        if self._foreign_waits and not self.has_ended:
+        if self._external_waits and not self.has_ended:
             return inf
         if self.has_ended or self._is_computing:
             return self.time
@@ -66,7 +66,7 @@ class Clock:
             self._notify()
 
     @contextmanager
-    def joining(self, branches: Sequence[Clock]) -> Iterator[None]:
+    def joining(self, branches: Sequence[LogicalClock]) -> Iterator[None]:
         """Wait for inner branches during the block. That ends at the time at which the last of them does."""
         self._tick()
         self._joined = branches
@@ -79,14 +79,14 @@ class Clock:
             self._notify()
 
     @contextmanager
-    def foreign_wait(self) -> Iterator[None]:
+    def external_wait(self) -> Iterator[None]:
         """Allow other branches to finish during the block, in which this thread may wait on a future."""
-        self._foreign_waits += 1
+        self._external_waits += 1
         self._notify()
         try:
             yield
         finally:
-            self._foreign_waits -= 1
+            self._external_waits -= 1
             if not self.has_ended:
                 self.time = next(_TICKS)
 
@@ -108,17 +108,17 @@ class Clock:
             self._parent._notify()
 
 
-CLOCK: Final[ContextVar[Clock | None]] = ContextVar("clock", default=None)
+CLOCK: Final[ContextVar[LogicalClock | None]] = ContextVar("clock", default=None)
 """The current branch's clock. The workflow's own function competes with no branch, and needs none."""
 
 
-class Finished:
+class CompletionQueue:
     """A queue of the indexes of concurrent branches, in the order of the logical times of their ends."""
 
     def __init__(self, branches: int) -> None:
         self._changed = asyncio.Event()
         self._ended: list[tuple[int, int]] = []
-        self.clocks = [Clock(self._changed, CLOCK.get()) for _ in range(branches)]
+        self.clocks = [LogicalClock(self._changed, CLOCK.get()) for _ in range(branches)]
 
     def put(self, index: int) -> None:
         clock = self.clocks[index]

@@ -1,4 +1,4 @@
-"""The side effects that a workflow needs besides its journal: the wall clock, threads and other services."""
+"""The real environment of a worker: the wall clock, threads and other services."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import inspect
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from ..._protocol.signing import Keys
 from ...http import Reply
@@ -17,31 +17,8 @@ from .thread_pool import StepThreads
 Result = TypeVar("Result")
 
 
-class World(Protocol):
-    """Tests and simulations substitute their own."""
-
-    def unix_ms(self) -> int: ...
-
-    async def call(self, function: Callable[[], Any]) -> Any:
-        """Call a function that may block or return a coroutine, and return its result.
-
-        A function that blocks cannot be cancelled. Its result is then returned all the same.
-        """
-
-    async def listen(self, thread: Future[Result]) -> Result:
-        """Wait for the next message from the thread of a blocking workflow function."""
-
-    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
-        """Call a participant once, without retries."""
-
-    def stop_steps(self) -> None:
-        """Start none of the functions that wait for a thread."""
-
-    async def close(self) -> None: ...
-
-
-class RealWorld:
-    """The `World` of a worker on this process's event loop."""
+class RealEnvironment:
+    """The `Environment` of a worker on this process's event loop."""
 
     def __init__(self, nodes: Nodes, keys: Keys = ()) -> None:
         self._nodes = nodes

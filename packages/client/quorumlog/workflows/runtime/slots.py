@@ -1,4 +1,4 @@
-"""Limits how many workflows run concurrently in a worker. Each holds a slot (a "place"), and the rest queue.
+"""Limits how many workflows run concurrently in a worker. Each holds a slot, and the rest queue.
 
 A workflow that waits for a child workflow keeps its thread, but lends its slot to awaited workflows.
 Otherwise parents could hold all slots while their children are queued, which would be a deadlock.
@@ -30,7 +30,7 @@ def transaction() -> Iterator[None]:
         _IS_TRANSACTION.reset(token)
 
 
-class Places:
+class Slots:
     """The concurrency slots of one worker, and the queues of workflows that wait for one."""
 
     def __init__(self, number: float) -> None:

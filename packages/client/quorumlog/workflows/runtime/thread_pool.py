@@ -16,8 +16,8 @@ from threading import Thread, local
 from typing import Any, Final, TypeVar
 
 from ..execution.attempts import Attempts
+from ..execution.context import CALLER
 from ..signals import Gone
-from .context import CALLER
 from .frameworks import close_connections, like_a_request
 
 Result = TypeVar("Result")
@@ -34,7 +34,7 @@ class StepThreads:
     """Runs the blocking step functions of one worker."""
 
     def __init__(self) -> None:
-        self._places = asyncio.Semaphore(AT_ONCE_MAX)
+        self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         self._is_closed = False
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
         """The queues of idle threads. Threads are reused because Django, for one, keeps a connection in
@@ -43,7 +43,7 @@ class StepThreads:
     def close(self) -> None:
         """Start no further function."""
         self._is_closed = True
-        self._places.release()  # wakes the waiters, one after the other
+        self._slots.release()  # wakes the waiters, one after the other
 
     async def call(self, function: Callable[[], Result]) -> Result:
         """Run a function in a thread, and return its result. Raises Gone if the pool closes before it starts.
@@ -51,13 +51,13 @@ class StepThreads:
         A cancellation waits for the function and returns its result: a thread cannot be interrupted, and a
         compensation must not overtake it. A second cancellation abandons it.
         """
-        with _untimed() if self._places.locked() else nullcontext():
-            await self._places.acquire()
+        with _untimed() if self._slots.locked() else nullcontext():
+            await self._slots.acquire()
         if self._is_closed:
-            self._places.release()
+            self._slots.release()
             raise Gone
-        step = _Step(self._places.release)
-        too_long = asyncio.get_running_loop().call_later(STEP_S, step.leave_place)
+        step = _Step(self._slots.release)
+        too_long = asyncio.get_running_loop().call_later(STEP_S, step.release_slot)
         try:
             ended = asyncio.wrap_future(self._begin(step, function))
             try:
@@ -70,7 +70,7 @@ class StepThreads:
                 ended.cancel()  # this loop may be closed before the function ends
         finally:
             too_long.cancel()
-            step.leave_place()
+            step.release_slot()
 
     def _begin(self, step: _Step, function: Callable[[], Result]) -> Future[Result]:
         ended: Future[Result] = Future()
@@ -124,18 +124,18 @@ def _untimed() -> AbstractContextManager[None]:
 class _Step:
     """A step whose function runs in a thread."""
 
-    def __init__(self, leave_place: Callable[[], None]) -> None:
-        self._leave_place = leave_place
+    def __init__(self, release_slot: Callable[[], None]) -> None:
+        self._release_slot = release_slot
         self._loop = asyncio.get_running_loop()
         self._awaited: set[Future[Any]] = set()
         self._is_cancelled = False
 
-    def leave_place(self) -> None:
-        leave, self._leave_place = self._leave_place, lambda: None
+    def release_slot(self) -> None:
+        leave, self._release_slot = self._release_slot, lambda: None
         leave()
 
     def waits_for(self, future: Future[Any]) -> None:
-        self._loop.call_soon_threadsafe(self.leave_place)
+        self._loop.call_soon_threadsafe(self.release_slot)
         self._awaited.add(future)
         future.add_done_callback(self._awaited.discard)
         if self._is_cancelled:

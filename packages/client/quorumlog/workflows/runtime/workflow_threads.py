@@ -22,42 +22,42 @@ from typing import Any, Final, NamedTuple, TypeVar
 Result = TypeVar("Result")
 
 
-class Said(NamedTuple):
+class ThreadMessage(NamedTuple):
     """A message from the thread: what to await, or None when it has ended and `answer` holds its result."""
 
     waits_for: Awaitable[Any] | None
     answer: Future[Any]
     context: Context
-    next: Future[Said]
+    next: Future[ThreadMessage]
 
 
-class Waiting:
+class Channel:
     """The thread's end of the channel to the event loop."""
 
-    def __init__(self, first: Future[Said]) -> None:
+    def __init__(self, first: Future[ThreadMessage]) -> None:
         self._next = first
 
     def wait(self, waits_for: Awaitable[Result]) -> Result:
         """Have the event loop await something, and block until its result is there."""
         answer: Future[Result] = Future()
-        self.say(waits_for, answer)
+        self.send(waits_for, answer)
         return answer.result()
 
-    def say(self, waits_for: Awaitable[Any] | None, answer: Future[Any]) -> None:
-        said, self._next = self._next, Future()
-        said.set_result(Said(waits_for, answer, copy_context(), self._next))
+    def send(self, waits_for: Awaitable[Any] | None, answer: Future[Any]) -> None:
+        message, self._next = self._next, Future()
+        message.set_result(ThreadMessage(waits_for, answer, copy_context(), self._next))
 
 
 class _Here(local):
-    waiting: Waiting | None = None
+    channel: Channel | None = None
 
 
 _HERE: Final = _Here()
 
 
-def current_waiting() -> Waiting | None:
+def current_channel() -> Channel | None:
     """Return the channel of the current thread, if that runs a workflow function."""
-    return _HERE.waiting
+    return _HERE.channel
 
 
 class _Mirror:
@@ -79,48 +79,48 @@ class _Mirror:
 
 
 async def in_thread(
-    function: Callable[[Waiting], Result], listen: Callable[[Future[Said]], Awaitable[Said]]
+    function: Callable[[Channel], Result], listen: Callable[[Future[ThreadMessage]], Awaitable[ThreadMessage]]
 ) -> Result:
     """Run a blocking function in a new thread, and return its result. `listen` awaits its next message."""
-    first: Future[Said] = Future()
-    waiting, mirror = Waiting(first), _Mirror()
+    first: Future[ThreadMessage] = Future()
+    channel, mirror = Channel(first), _Mirror()
 
     def run() -> None:
-        _HERE.waiting = waiting
+        _HERE.channel = channel
         ended: Future[Result] = Future()
         try:
-            ended.set_result(function(waiting))
+            ended.set_result(function(channel))
         except SystemExit as error:  # would end the event loop
             ended.set_exception(RuntimeError(f"a workflow must not call sys.exit({error.code!r})"))
         except BaseException as error:
             ended.set_exception(error)
-        waiting.say(None, ended)
+        channel.send(None, ended)
 
     # A program may end while workflows wait. The next worker resumes them.
     Thread(target=copy_context().run, args=[run], daemon=True, name="workflow").start()
-    next_said = first
+    next_message = first
     while True:
         try:
-            said = await listen(next_said)
+            message = await listen(next_message)
         except BaseException:  # this task is cancelled: so is whatever the thread does next
-            next_said.add_done_callback(_cancel)
+            next_message.add_done_callback(_cancel)
             raise
-        next_said = said.next
-        if said.waits_for is None:
-            result: Result = said.answer.result()
+        next_message = message.next
+        if message.waits_for is None:
+            result: Result = message.answer.result()
             return result
-        mirror.update(said.context)
+        mirror.update(message.context)
         try:
-            said.answer.set_result(await said.waits_for)
+            message.answer.set_result(await message.waits_for)
         except BaseException as error:
-            said.answer.set_exception(error)
+            message.answer.set_exception(error)
 
 
-def _cancel(future: Future[Said]) -> None:
+def _cancel(future: Future[ThreadMessage]) -> None:
     """Answer every further message with CancelledError, so that an abandoned thread ends."""
-    said = future.result()
-    if said.waits_for is not None:
-        said.next.add_done_callback(_cancel)
-        if asyncio.iscoroutine(said.waits_for):
-            said.waits_for.close()
-        said.answer.set_exception(asyncio.CancelledError())
+    message = future.result()
+    if message.waits_for is not None:
+        message.next.add_done_callback(_cancel)
+        if asyncio.iscoroutine(message.waits_for):
+            message.waits_for.close()
+        message.answer.set_exception(asyncio.CancelledError())

@@ -1,1 +1,1 @@
-"""How arguments, results and exceptions are stored, and restored."""
+"""Serialization: how arguments, results and exceptions are stored and restored."""

@@ -12,7 +12,7 @@ from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact
 from ...errors import Refused, RolledBack, StepFailed
 from ...values import STANDARD_TYPES, Lost, NotStorable, from_stored, to_json, to_stored
-from ..replay.identity import look_up
+from ..introspection.functions import look_up
 from ..signals import Cancelled, Halted
 
 TEXT_CHARACTERS_MAX: Final = 10_000

@@ -11,10 +11,16 @@ from types import CoroutineType
 from typing import Any, Final, TypeVar
 
 from ..._protocol.entries import ELSEWHERE, Entry
+from ..execution.context import CALLER
 from ..execution.execution import Execution
-from ..introspection.tasks import WAIT_FOR_HAS_TASK, coroutine_in_wait_for, is_in_as_completed, is_in_wait_for
+from ..introspection.tasks import (
+    WAIT_FOR_HAS_TASK,
+    coroutine_in_wait_for,
+    has_ended,
+    is_in_as_completed,
+    is_in_wait_for,
+)
 from ..replay.scopes import Operation, Place, Scope, Work
-from ..runtime.context import CALLER
 from ..signals import Continued, Halted
 
 Result = TypeVar("Result")
@@ -79,7 +85,7 @@ class Branch:
         branch._count += 1
         if is_new_task:
             if is_in_as_completed(asyncio.current_task()):
-                self.execution.replay_doubt = "asyncio.as_completed may start its tasks in another order"
+                self.execution.replay_risk = "asyncio.as_completed may start its tasks in another order"
             step_id = replay.id_for_task(step_id, is_own)
             self._begin_task(step_id)
         elif replay.recorded and not WAIT_FOR_HAS_TASK and replay.has(f"{step_id}-01"):
@@ -124,7 +130,7 @@ class Branch:
         return " ".join(name if own.get(name) else ELSEWHERE + name for name in taken)
 
     def note_child(self, gid: str) -> Entry:
-        """Implements `callers.Caller`. A task that begins by awaiting a child derives its ids from that.
+        """Implements `context.Caller`. A task that begins by awaiting a child derives its ids from that.
 
         An unrecorded call does not say when its child has ended, so ids that are taken afterwards would vary.
         """
@@ -149,7 +155,7 @@ class Branch:
         return branch, is_new_task
 
     def _has_left_wait_for(self) -> bool:
-        return self._coroutine is not None and self._coroutine.cr_frame is None
+        return self._coroutine is not None and has_ended(self._coroutine)
 
     def _had_no_task(self, around: Branch) -> bool:
         """Return whether this is the task of `wait_for`, and a later Python has recorded its steps."""
@@ -194,7 +200,7 @@ class Branch:
                 self.execution.fail(error)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
-        """Implements `callers.Caller`."""
+        """Implements `context.Caller`."""
         self.execution.awaited_children += 1
         self.execution.progressed()
         try:

@@ -13,11 +13,10 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from itertools import dropwhile
-from types import FrameType
 from typing import Any, Final, Self
 
-from ..introspection.cleanup import frames_of, pending_cleanup
+from ..introspection.cleanup import has_cleanup_within
+from ..introspection.tasks import awaited_by
 
 _JOBS: Final[ContextVar[Jobs | None]] = ContextVar("jobs", default=None)
 
@@ -72,20 +71,14 @@ class Jobs:
 
     def _defer_cancel(self, job: Future[Any], result: asyncio.Future[Any]) -> bool:
         """Let a cancellation of the step arrive at its next `await`, unless it has code to react to it."""
-        task: Any = self._task
-        if task is None or task.cancelling() != 1 or task._fut_waiter is not result:
+        task, step = self._task, self._step
+        if task is None or step is None or task.cancelling() != 1 or awaited_by(task) is not result:
             return False
-        if not (job.running() or job.done()) or any(map(pending_cleanup, self._frames(task))):
+        if not (job.running() or job.done()) or has_cleanup_within(task, step):
             return False
         self._is_cancel_deferred = True
         result.add_done_callback(self._cancel)  # after the callback that wakes the task
         return True
-
-    def _frames(self, task: asyncio.Task[Any]) -> list[FrameType]:
-        """Return the frames inside the `with` block."""
-        assert self._step is not None
-        code = self._step.__code__
-        return [*dropwhile(lambda frame: frame.f_code is not code, frames_of(task))][1:]
 
     def _cancel(self, _: object) -> None:
         if self._is_cancel_deferred and self._task is not None:

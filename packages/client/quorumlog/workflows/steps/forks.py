@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from ..replay.scopes import Scope
-from ..runtime.completion_order import CLOCK, Finished
+from ..runtime.completion_order import CLOCK, CompletionQueue
 from ..serialization.refusals import reason_to_roll_back
 from ..signals import Cancelled, Halted
 from .branches import Branch
@@ -36,7 +36,7 @@ class Fork(Generic[Result]):
         except Halted as error:
             execution.fail(error)
         self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
-        self.finished = Finished(len(functions))
+        self.finished = CompletionQueue(len(functions))
         """The indexes of the branches in the order in which they have ended."""
         self.tasks: list[asyncio.Task[Result]] = []
         for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True)):

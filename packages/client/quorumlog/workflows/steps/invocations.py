@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from ..._protocol.entries import Entry
 from ...values import NotStorable, to_stored
-from ..determinism.mutations import Watch
+from ..determinism.mutations import MutationWatch
 from ..execution.execution import Execution
-from ..introspection.shared_state import Surroundings, other_roots, shared_among
+from ..introspection.shared_state import SharedObjects, other_roots, shared_among
 from ..introspection.snapshots import SCALARS, Snapshot, are_constant
 from ..introspection.tasks import start_task
 from .executors import Jobs, wait_for_jobs
@@ -47,7 +47,7 @@ class Invocation:
 
     def keep_arguments(self) -> None:
         if not SCALARS.issuperset(map(type, self._arguments)):
-            self._kept = Snapshot(self._arguments, Surroundings(self._execution.function, self.function))
+            self._kept = Snapshot(self._arguments, SharedObjects(self._execution.function, self.function))
             self._is_kept_current = self._execution.activity.has_one_task
 
     def keep_result(self, returns: Any) -> None:
@@ -63,7 +63,7 @@ class Invocation:
     async def __call__(self) -> Any:
         watch, has_succeeded = None, False
         if not are_constant(self.function, self._arguments):
-            watch = Watch(self._execution.activity, self._record, self._note_changes)
+            watch = MutationWatch(self._execution.activity, self._record, self._note_changes)
         jobs = Jobs(Invocation.__call__ if self._keeps_result else None)
         try:
             with jobs:
@@ -81,16 +81,16 @@ class Invocation:
             try:
                 self.late_result = to_stored(result, "the result", self._returns)
             except NotStorable:
-                self._execution.withheld.lost.add(self.step.id)
+                self._execution.unusable_results.lost.add(self.step.id)
         return result
 
     def _record(self) -> list[Snapshot]:
         """Record what the function can reach. The snapshot for the undo serves if it is up to date."""
-        kept, surroundings = self._kept, Surroundings(self._execution.function, self.function)
+        kept, shared_objects = self._kept, SharedObjects(self._execution.function, self.function)
         reused = [kept] if kept is not None and (self._is_kept_current or not kept.changed()) else []
         self._is_kept_current = False
         rest = reused[0].unrecorded.values() if reused else self._arguments
-        snapshot = Snapshot([self.function, *rest], surroundings, is_deep=True)
+        snapshot = Snapshot([self.function, *rest], shared_objects, is_deep=True)
         self.opaque |= snapshot.unrecorded
         return [*reused, snapshot]
 
@@ -111,10 +111,10 @@ class Invocation:
             own &= snapshot.reached_through(paths - shared_among(paths, [workflow, other_roots()], steps))
         return own
 
-    def _end_watch(self, watch: Watch | None, *, is_done: bool) -> None:
+    def _end_watch(self, watch: MutationWatch | None, *, is_done: bool) -> None:
         if watch is not None:
             watch.end()
         if self._change:
-            withheld = self._execution.withheld
-            withheld.changed.add(self.step.id)
-            self._execution.halt(withheld.halt_for(self.step, self._change, is_done=is_done))
+            unusable = self._execution.unusable_results
+            unusable.changed.add(self.step.id)
+            self._execution.halt(unusable.halt_for(self.step, self._change, is_done=is_done))

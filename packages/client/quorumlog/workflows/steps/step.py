@@ -42,7 +42,7 @@ class Step(NamedTuple):
     def of_function(
         self, function: Callable[..., Any], arguments: Sequence[Any], undo: Callable[..., Any] | None
     ) -> tuple[Entry, Work]:
-        call = self.execution.world.call
+        call = self.execution.environment.call
         return self._of_code("step", function, arguments, undo, lambda bound, *_: call(bound))
 
     def of_transaction(
@@ -120,7 +120,7 @@ class Step(NamedTuple):
     async def _transact(
         self, connect: Source, work: Callable[[Any], Any], barrier: Callable[[], Barrier], returns: Any
     ) -> Any:
-        call = self.execution.world.call
+        call = self.execution.environment.call
 
         def apply() -> Any:
             return use(connect, lambda database: barrier().call_on(database, work, returns))
@@ -143,7 +143,7 @@ class Step(NamedTuple):
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
             params = self._parameters(entry, op, action_done=action_done)
-            reply = await self.execution.world.post(url, params, content, timeout_s)
+            reply = await self.execution.environment.post(url, params, content, timeout_s)
             found = reply.verdict
             if found == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")

@@ -15,8 +15,7 @@ from math import inf
 from typing import Final
 
 from ..execution.execution import Execution
-from ..introspection.external_waits import with_foreign_waits
-from .suspension_safety import doubts_about
+from .suspension_safety import suspension_risks, with_external_waits
 
 SWEEP_S: Final = 0.2
 """A workflow counts as waiting once it has been so for about this long."""
@@ -106,13 +105,15 @@ class Suspender:
             self._suspend_or_keep(due)
 
     def _suspend_or_keep(self, due: dict[Execution, None]) -> None:
-        for execution in with_foreign_waits(due.keys()):
+        for execution in with_external_waits(due.keys()):
             execution.may_suspend = False  # also afterwards: a replay would wait for that again
             del due[execution]
-        doubts = doubts_about({each for each in due if not (each.definition and each.definition.may_suspend)})
+        risks = suspension_risks(
+            {each for each in due if not (each.definition and each.definition.may_suspend)}
+        )
         for execution in due:
-            if execution in doubts:
-                logger.debug("workflow %s stays in memory: %s", execution.gid, doubts[execution])
+            if execution in risks:
+                logger.debug("workflow %s stays in memory: %s", execution.gid, risks[execution])
             else:
                 execution.suspend()
 

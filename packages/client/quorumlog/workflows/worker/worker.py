@@ -28,11 +28,11 @@ from ...values import result_type
 from ..calls.results import take_turns
 from ..calls.service_client import ServiceClient
 from ..execution.execution import Execution
-from ..journal.connection import AccessDenied, Answer, Home, Restored, Transport
-from ..journal.journal import Ended
+from ..execution.state import Environment
+from ..journal.connection import AccessDenied, Answer, Cluster, Restored, Transport
 from ..options import Definition
+from ..replay.outcomes import Ended
 from ..run import Run
-from ..runtime.environment import World
 from ..serialization.arguments import decode_arguments
 from ..signals import Cancelled, Gone, Halted
 from ..steps.branches import Branch
@@ -74,7 +74,7 @@ class Settings(NamedTuple):
     functions: Mapping[str, Definition]
     patience_s: float
     attempts_max: int
-    home: Home
+    cluster: Cluster
     """Identifies the cluster."""
     grace_s: float = GRACE_S
     running_max: int = RUNNING_MAX
@@ -90,10 +90,12 @@ class Worker(ServiceClient):
 
     execution_class = Execution
 
-    def __init__(self, settings: Settings, transport: Transport, world: World, context: Context) -> None:
+    def __init__(
+        self, settings: Settings, transport: Transport, environment: Environment, context: Context
+    ) -> None:
         """Every workflow runs with a copy of `context`, since a replay would not have its caller's."""
-        super().__init__(settings.service, transport, settings.home, context, settings.threads_max)
-        self.world = world
+        super().__init__(settings.service, transport, settings.cluster, context, settings.threads_max)
+        self.environment = environment
         self.executions: dict[str, Execution] = {}
         self._settings = settings
         self._suspender = Suspender(settings.suspend_after_s)
@@ -210,7 +212,7 @@ class Worker(ServiceClient):
 
     def _flag_if_full(self, now_s: float) -> None:
         """Report it if waiting workflows keep the others from getting a thread."""
-        gid = self._places.first_in_line
+        gid = self._slots.first_in_line
         if gid != self._first_in_line[0]:
             self._first_in_line = gid, now_s
         elif gid in self.executions and now_s >= self._first_in_line[1] + FULL_S:
@@ -284,9 +286,9 @@ class Worker(ServiceClient):
                 return
             earlier.abandon()
         execution = self.execution_class(
-            gid, answer, self.connection, self.world, self._settings.attempts_max
+            gid, answer, self.connection, self.environment, self._settings.attempts_max
         )
-        execution.home, execution.on_progress = self.home, self._suspender.note_progress
+        execution.cluster, execution.on_progress = self.cluster, self._suspender.note_progress
         self._suspender.note_progress(execution)
         if self._is_leaving:
             execution.leave()
@@ -307,7 +309,7 @@ class Worker(ServiceClient):
             if earlier is not None:  # its steps in threads end first
                 await asyncio.wait([earlier])
             self._inherit_overdue(execution)
-            async with self._places.one(gid):
+            async with self._slots.one(gid):
                 execution.health.flag("full", "")
                 outcome = await self._run(execution)
         except Gone:
@@ -374,7 +376,7 @@ class Worker(ServiceClient):
                         is_missing=bool(answer.get("missing")),
                     )
                 self.refresh(gid)
-                with self._places.lent(gid):
+                with self._slots.lent(gid):
                     if ended := await self.wait(gid):
                         return ended
             except Exception as error:  # the coordinator is down, or the child has halted and needs attention

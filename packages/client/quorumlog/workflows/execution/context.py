@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from ..._protocol.entries import Entry
-    from ..execution.execution import Execution
+from ..._protocol.entries import Entry
+from .state import ExecutionState
 
 Result = TypeVar("Result")
 
@@ -17,7 +16,7 @@ class Caller(Protocol):
     """A step, a compensation or a branch of a workflow."""
 
     @property
-    def execution(self) -> Execution: ...
+    def execution(self) -> ExecutionState: ...
 
     @property
     def is_undo(self) -> bool:

@@ -1,0 +1,77 @@
+"""Applies the checks of this folder to what one execution asks for: steps, calls and results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..._protocol.entries import FINGERPRINT_NEEDED, Entry
+from ..._protocol.holds import ACCEPT
+from ..migrations.old_steps import OldWorkers
+from ..replay.replay import Replay
+from ..replay.scopes import Operation
+from .ambiguous_steps import AmbiguousSteps
+from .child_ids import ChildIds
+from .divergence import Divergence
+from .fingerprints import Inputs, JournalValues
+
+
+class Comparison:
+    """Compares one execution with its journal. The checks raise Halted."""
+
+    def __init__(self, gid: str, arguments: str, recorded: Sequence[Entry], replay: Replay) -> None:
+        """`arguments` are those of the workflow, as JSON."""
+        self.journal_values = JournalValues(gid, arguments)
+        self.divergence = Divergence(recorded) if recorded else None
+        self._child_ids = ChildIds(recorded, gid) if recorded else None
+        is_accepted = any((entry.kind, entry.type) == ("retry", ACCEPT) for entry in recorded)
+        self._ambiguous_steps = None if is_accepted else AmbiguousSteps()
+        self._old_workers = OldWorkers()
+        self._replay = replay
+
+    def check_step(self, step: Operation, inputs: Inputs, *, is_rewinding: bool) -> None:
+        """Put the fingerprint of a step into its entry, and compare it with the others."""
+        replay, entry, digest = self._replay, step.entry, inputs.digest
+        if digest.arguments:
+            entry = entry._replace(arguments=digest.text(), fields=digest.fields)
+        if inputs.parts.fields:
+            fingerprint, values = inputs.fingerprint.encode(), [each.text for each in inputs.parts.values]
+            is_concurrent = step.id in replay.task_ids or not step.id.isdecimal()
+            if self._old_workers.would_confuse(
+                entry, digest, fingerprint, values, is_concurrent=is_concurrent
+            ):
+                fingerprint = inputs.fingerprint.encode(FINGERPRINT_NEEDED)
+                step.is_recorded_at_once = is_concurrent
+            entry = entry._replace(sibling=fingerprint)
+        step.entry = entry
+        is_ending = self.divergence is not None and (replay.has_rollback or is_rewinding)
+        if self.divergence:
+            self.divergence.check(step, inputs, replay, is_ending=is_ending)
+        if self._ambiguous_steps:
+            self._ambiguous_steps.add(entry, inputs, is_new=not (step.is_recorded or is_ending))
+
+    def check_call(self, call: Entry, key: str, inputs: Inputs | None) -> None:
+        """Compare a call of another workflow with the recorded ones, and its data as that of a step."""
+        if self._child_ids is None:
+            return
+        recorded = self._child_ids.check(call, key)
+        if inputs is not None and self.divergence and not self._replay.has_rollback:
+            if self._child_ids.is_new(key):
+                self.divergence.check_new_call(call, inputs)
+            elif recorded is not None:
+                self.divergence.check_call(recorded, inputs)
+
+    def check_output(self, data: str, target: str) -> None:
+        """Check that JSON which leaves the workflow has no value that only this replay has."""
+        if self.divergence and not self._replay.has_rollback:
+            self.divergence.check_output(data, target)
+
+    def check_compensation(self, step: Entry) -> None:
+        """Check that an undo gets the data of its step."""
+        if self.divergence:
+            self.divergence.check_compensation(step)
+
+    def discard(self) -> None:
+        """Drop all references to the function's objects."""
+        self._ambiguous_steps = None
+        if self.divergence:
+            self.divergence.discard()

@@ -1,0 +1,143 @@
+"""The rollback of a workflow: which steps are compensated, in which order, and with which results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Container, Coroutine
+from math import inf
+from typing import Any, TypeAlias
+
+from ..._protocol.entries import Entry
+from ..replay.identity import is_call_of_workflow, workflow_method
+from ..replay.outcomes import Ended
+from ..replay.scopes import Operation, Work
+from ..signals import Halted
+from .attempts import Attempts
+from .state import ExecutionState
+
+CancelChild: TypeAlias = Callable[[str], Coroutine[Any, Any, Ended]]
+
+
+class Rollback:
+    """Compensates the steps of an execution, once none of them runs any more."""
+
+    def __init__(
+        self, execution: ExecutionState, start: Callable[[Attempts], None], running: Container[str]
+    ) -> None:
+        """`start` tracks the attempts of a step. Its id is in `running` until their outcome is appended."""
+        self._execution = execution
+        self._start = start
+        self._running = running
+
+    async def run(self, cancel_child: CancelChild) -> None:
+        """Roll the children back, compensate the steps, and report what the journal does not show of that."""
+        execution = self._execution
+        children = [*execution.children.ids]
+        ended = await execution.unless_over(asyncio.gather(*map(cancel_child, children)))
+        ends = dict(zip(children, ended, strict=True))
+        succeeded = {gid for gid, end in ends.items() if end.succeeded}
+        without_result = {gid for gid, end in ends.items() if end.is_rolled_back or end.is_missing}
+        for operation, data, is_done in self.compensations():
+            if not is_done and self._only_awaited(operation, without_result):
+                continue  # the child has never begun, or its own compensations have run
+            late = None if is_done else await self._late_result(operation, succeeded)
+            await self.compensate(operation, late or data, is_done=is_done or late is not None)
+        if any(end.is_stopped for end in (*ended, *execution.children.cancelled)):
+            execution.journal.mark_stopped()
+        has_left_work = self._may_have_run_unrecorded() or execution.children.may_be_committed(
+            ends, execution.undone
+        )
+        execution.journal.report_effects(
+            may_be_committed=has_left_work or bool(execution.unusable_results.changed)
+        )
+
+    def _may_have_run_unrecorded(self) -> bool:
+        """Return whether any worker may have begun a step that has no entry: only its end is recorded.
+
+        Behind a patch, older code may have begun such a step in place of the one that this code asks for.
+        """
+        execution = self._execution
+        is_resumed = execution.claimed["claim"] > 1
+        return any(
+            (step.entry.type == "step" and not step.entry.undo and (step.may_have_run or is_resumed))
+            or (is_resumed and step.entry.patches and not step.is_recorded)
+            for step in execution.replay.operations.values()
+            if not (step.is_begun or step.id in execution.replay.outcomes)
+        )
+
+    def compensations(self) -> list[tuple[Operation, str, bool]]:
+        """Return the steps to compensate, in order, each with its result and whether it has succeeded.
+
+        A step that has begun and has no outcome may have had its effect at any time, so it comes first.
+        """
+        execution = self._execution
+        found = []
+        for number, operation in enumerate(execution.replay.operations.values()):
+            position, outcome = execution.replay.outcomes.get(operation.id, (inf, None))
+            is_unsure = outcome is None or outcome.kind == "failed"
+            if is_unsure and operation.entry.undo and (result := execution.given_result(operation, "action")):
+                outcome = Entry("done", data=result)
+            is_done = outcome is not None and outcome.kind == "done"
+            if operation.id in execution.undone or not (
+                is_done or (outcome.unsure if outcome else operation.may_have_run)
+            ):
+                continue
+            recorded = execution.replay.recorded.get(operation.id, operation.entry)
+            if operation.entry.undo:
+                found.append(
+                    ((position, number), operation, outcome.data if outcome and is_done else "null", is_done)
+                )
+            elif recorded.undo:
+                raise Halted(
+                    f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it"
+                    " has none. A worker with the old code can roll it back"
+                )
+        return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
+
+    def _only_awaited(self, step: Operation, children: set[str]) -> bool:
+        """Return whether a step did nothing but wait for one of these children, as `child.run` does.
+
+        That includes a `child.run` that has not got as far as naming its child.
+        """
+        own, function = self._execution.children.of_step(step.id), step.function
+        method = workflow_method(function) if function else ""
+        if method == "run" and not self._execution.children.has_run_any(step.entry):
+            return True
+        return bool(own) and own <= children and method in ("run", "result")
+
+    async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
+        """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.
+
+        Without the result, the compensation would take the children for rolled back.
+        """
+        execution = self._execution
+        assert operation.work is not None
+        children = execution.children.of_step(operation.id)
+        may_repeat = operation.work.retry.attempts is None or is_call_of_workflow(operation.entry)
+        if not (operation.undo_needs_result and may_repeat and children and children <= succeeded):
+            return None
+        await execution.until(lambda: not execution.is_leaving)
+        self._start(attempts := Attempts(execution, operation, is_late=True))
+        await execution.until(lambda: operation.id not in self._running)
+        await execution.wait_for_overdue()
+        return attempts.outcome.data if attempts.outcome and attempts.outcome.kind == "done" else None
+
+    async def compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
+        """Run the undo of one step until it is stored as done. `data` is the step's result, as JSON."""
+        execution = self._execution
+        operations = execution.replay.operations.values()
+        moved = (each for each in operations if each.twin and each.twin.id == operation.id)
+        asked = next(moved, operation) if operation.twin else operation
+        work = asked.work
+        assert work is not None
+        undo = work.undo
+        assert undo is not None
+
+        def action() -> Awaitable[Any]:
+            execution.comparison.check_compensation(operation.entry)
+            execution.unusable_results.check_undo(operation, data, is_done=is_done)
+            return undo(data, is_done)
+
+        await execution.until(lambda: not execution.is_leaving)
+        self._start(Attempts(execution, operation, Work(action)))
+        await execution.until(lambda: operation.id in execution.undone and execution.journal.is_idle)
