@@ -172,7 +172,8 @@ class SyncRun:
         Args:
             function: The function to call. One defined with `def` runs in a thread. Its name identifies the
                 step on replay.
-            *arguments: Its arguments. They are not recorded.
+            *arguments: Its arguments, which it must not change. The journal has only hashes of them. If a
+                replay passes others, the workflow halts before they reach `undo` or a new step.
             undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
                 keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
                 whether the step took effect. By default there is no compensation.
