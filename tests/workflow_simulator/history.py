@@ -10,8 +10,10 @@ from typing import NamedTuple
 
 from coordinator.storage import encoding, journals, keys, workflows
 from coordinator.testing.cluster import UNIX_MS
+from quorumlog.workflows.determinism.unusable_results import MARK
 from tests.support.coordinator.unpacked import unpacked
 from tests.workflow_simulator.loop import PROCESS, now
+from tests.workflow_simulator.programs import MISTAKES
 
 
 class Violation(NamedTuple):
@@ -132,6 +134,9 @@ class History:
         """For each workflow that was asked to run again: the last claim before each end of a rewind."""
         self.by_hand = set()
         """The names of the steps that the operator has tried to complete, or whose undo."""
+        self.harmless = set()
+        """The names of the steps for which changed code must not halt."""
+        self.has_mistake = any(each in repr(programs) for each in MISTAKES)
         self.on_failure = lambda call, op: None
 
     def note(self, text):
@@ -198,6 +203,8 @@ class History:
             record.result = value.decode()
         elif "/journal/" in key:
             for entry in encoding.decode(value):
+                if self.has_mistake and entry["kind"] == "done":
+                    entry["data"] = entry["data"].removeprefix(MARK)
                 hidden = "data" * (entry["kind"] == "request")  # it is random
                 shown = (f"{name}={entry[name]}" for name in _SHOWN if entry.get(name) and name != hidden)
                 self.note(f"{gid} [{len(record.journal)}] {entry['kind']} {' '.join(shown)}")

@@ -39,6 +39,7 @@ class Interpreter:
         self._workflow = workflow
         self._changed = changed
         self._is_patched = is_patched
+        self._token = f"token {next(shop.tokens)}"
 
     async def run(self, run, start=0, seen=0):
         """Execute a program from the statement with the index `start`."""
@@ -75,8 +76,8 @@ class Interpreter:
                 return self._patched(statement, seen, run)
             case programs.Child():
                 return self._child(statement, run)
-            case programs.Each(steps):
-                return self._each(steps, seen, run)
+            case programs.Each():
+                return self._each(statement, seen, run)
             case programs.Pivot():
                 return run.point_of_no_return()
             case programs.Together("run.gather", branches):
@@ -127,16 +128,30 @@ class Interpreter:
             self._history.fail("replay", f"{run.id} asked for {call.label}, and got the result of {result}")
         return result
 
-    async def _each(self, steps, seen, run):
-        changed = [step.name for step in steps if step.name in self._changed]
+    async def _each(self, each, seen, run):
+        changed = [step.name for step in each.steps if step.name in self._changed]
         is_changed = changed and not any(self._history.is_void(run.id, name) for name in changed)
-        is_reversed, results = is_changed and seen >> 4 & 1, {}
-        for step in steps[:: -1 if is_reversed else 1]:
+        change, results = each.change if is_changed or each.change in programs.MISTAKES else "", {}
+        for step in each.steps[:: -1 if change == "order" else 1]:
             call = services.Call(self._shop, step, f"{step.name}-{seen:08x}", run._execution)
-            item = step.name + "?" * bool(is_changed and not is_reversed and step.name in changed)
+            key, note, token, at = services.keys_of(step.name)[each.has_dates], "usual", self._token, None
+            match change:
+                case "key" if step.name in changed:
+                    key = services.keys_of(step.name + "000")[each.has_dates]
+                case "note" | "harmless" if change == "note" or step.name in changed:
+                    note = "changed"
+                case "only tokens differ":
+                    key, token = None, f"{token} for {step.name}"
+                case "changes its note":
+                    note = []
+            if each.change == "harmless":
+                note, at = f"{note} for {step.name}", next(self._shop.timestamps)
+                self._history.harmless.add(step.name)
             undo = services.undo_item if step.has_undo else None
             LABEL.set("")
-            results[call.label] = await run.step(services.do_item, call, item, undo=undo)
+            results[call.label] = await run.step(services.do_item, call, key, note, token, at, undo=undo)
+        if change in programs.MISTAKES:
+            self._history.fail("mistake", f"{run.id} has not halted for its mistake: {change}")
         if [*results] != [*results.values()] and run.id not in self._history.rewound:
             self._history.fail("replay", f"{run.id} has got the results {results}")
         return sorted(results)

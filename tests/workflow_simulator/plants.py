@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import date
 from itertools import count
 from unittest.mock import patch
 
@@ -11,23 +12,29 @@ from coordinator.workflows import leases, slots, store, watchdog
 from coordinator.workflows.index import Index, Service
 from coordinator.workflows.requests import Workflows
 from quorumlog._protocol import machine
+from quorumlog._protocol.holds import DIFFERS
 from quorumlog._protocol.locks import Locks
 from quorumlog.outbox.brokers.workflows import WorkflowRequests
 from quorumlog.outbox.results import SUCCESS
-from quorumlog.workflows import signals, transactional
+from quorumlog.workflows import client, signals
+from quorumlog.workflows.determinism import inputs
+from quorumlog.workflows.determinism.ambiguous_steps import AmbiguousSteps
 from quorumlog.workflows.determinism.divergence import Divergence
+from quorumlog.workflows.determinism.unusable_results import MARK, UnusableResults
 from quorumlog.workflows.execution import attempts, execution
 from quorumlog.workflows.execution.attempts import Attempts
 from quorumlog.workflows.execution.children import Children
-from quorumlog.workflows.execution.operator_actions import Actions
+from quorumlog.workflows.execution.operator_actions import OperatorActions
+from quorumlog.workflows.execution.rollback import Rollback
 from quorumlog.workflows.journal.journal import Journal
 from quorumlog.workflows.replay.inbox import Inbox
 from quorumlog.workflows.replay.replay import Replay
 from quorumlog.workflows.runtime.thread_pool import StepThreads
 from quorumlog.workflows.steps.branches import Branch
 from quorumlog.workflows.steps.executors import Jobs
+from quorumlog.workflows.steps.invocations import Invocation
 from quorumlog.workflows.worker import suspension
-from tests.workflow_simulator.programs import Child
+from tests.workflow_simulator.programs import Child, loop
 
 PLANTS = {}
 SUSPENDS, OUTBOX = "suspend_after_s", "'outbox': True"
@@ -213,7 +220,7 @@ def failed_step_not_undone():
 @plant("'thread', has_undo=True[^)]*timeout_s=0.02")
 def undo_overtakes_thread():
     """A rollback does not wait for the thread of an attempt that has timed out."""
-    return patch.object(execution.Execution, "_wait_for_overdue", lambda _: asyncio.sleep(0))
+    return patch.object(execution.Execution, "wait_for_overdue", lambda _: asyncio.sleep(0))
 
 
 @plant("'executor', has_undo=True[^)]*timeout_s=0.02")
@@ -222,22 +229,101 @@ def undo_overtakes_executor():
     return patch.object(Jobs, "submit", lambda jobs, submit, executor, function: submit(executor, function))
 
 
+def _in_loop(change, *, has_dates=False):
+    """Register a bug that shows when a worker with changed code resumes an `Each`."""
+    return plant(body=loop(change, has_dates=has_dates), faults=("change_code",), cancels=(0,))
+
+
 @plant("Each", faults=("change_code",))
 def moved_steps_unnoticed():
     """A replay does not compare the arguments of a step with those of the first run."""
-    return patch.object(Divergence, "check", lambda *_: None)
+    return patch.object(Divergence, "check", lambda *_, **__: None)
 
 
-@plant(r"Each\(steps=[^)]*has_undo=True", faults=("change_code",))
+@_in_loop("order", has_dates=True)
+def dates_left_out():
+    """All dates count as equal."""
+    return _wrapped(inputs, "_text_of", lambda original, value: original(type(value) is not date and value))
+
+
+@_in_loop("order")
+def keys_left_out():
+    """An argument is not compared if its parameter is called `key`."""
+    return _wrapped(inputs.Description, "_add", lambda add, to, given: given.name == "key" or add(to, given))
+
+
+@_in_loop("order")
+def reordered_loop_goes_on():
+    """An unfinished loop goes on in another order, so it skips one step and repeats another."""
+    return patch.object(Divergence, "_check_unmatched", lambda *_, **__: None)
+
+
+@_in_loop("order")
+def results_keep_places():
+    """Finished steps that have changed places get the results at their new positions."""
+
+    def take(original, divergence, step, found, **named):
+        original(divergence, step, found, **named)
+        step.twin = None
+
+    return _wrapped(Divergence, "_take", take)
+
+
+@_in_loop("key")
 def undo_gets_other_arguments():
     """An undo runs although a replay has given its step other arguments."""
     return patch.object(Divergence, "check_compensation", lambda *_: None)
 
 
+@_in_loop("note")
+def other_value_spreads():
+    """A value that a finished step did not have in the first run reaches a new step."""
+    return patch.object(Divergence, "_check_tainted", lambda *_: None)
+
+
+@_in_loop("harmless")
+def every_difference_halts():
+    """A timestamp or a changed constant halts a replay, although only a finished step gets it."""
+
+    def note(*_, **__):
+        raise signals.Halted(DIFFERS)
+
+    return patch.object(Divergence, "_note_difference", note)
+
+
+@_in_loop("harmless")
+def tokens_compared():
+    """A token counts as data, so its rotation halts a replay."""
+    return patch.object(inputs, "_is_credential", lambda name: False)
+
+
+@plant(body=loop("only tokens differ"))
+def lookalikes_unnoticed():
+    """The first run goes on although only their tokens tell two steps apart."""
+    return patch.object(AmbiguousSteps, "add", lambda *_, **__: None)
+
+
+@plant(body=loop("changes its note"))
+def changed_object_unnoticed():
+    """The first run goes on although a step has changed its argument."""
+    return patch.object(Invocation, "_note_changes", lambda *_: None)
+
+
+@plant(body=loop("changes its note"))
+def withheld_result_lost():
+    """The undo of a step that has changed its argument gets no result."""
+
+    def open_journal(original, withheld, journal):
+        marked = (each._replace(data="null") if each.data.startswith(MARK) else each for each in journal)
+        return original(withheld, [*marked])
+
+    return _wrapped(UnusableResults, "open", open_journal)
+
+
 @plant(body=[Child("w1", "inside", has_undo=True)], cancels=(0.6,))
 def child_result_lost():
     """The undo of an unfinished step gets no result, although the step's child has succeeded."""
-    return patch.object(execution.Execution, "_late_result", lambda *_: asyncio.sleep(0))
+    return patch.object(Rollback, "_late_result", lambda *_: asyncio.sleep(0))
 
 
 @plant("WaitFor.*how='function'")
@@ -319,7 +405,7 @@ def suspension_frees_slot():
 @plant(SUSPENDS, "never")
 def foreign_timers_ignored():
     """A workflow is suspended inside `asyncio.wait_for`, whose timer then never fires."""
-    return patch.object(suspension, "with_foreign_waits", lambda executions: set())
+    return patch.object(suspension, "with_external_waits", lambda executions: set())
 
 
 @plant("(Lock.*){2}")
@@ -363,7 +449,7 @@ def deadlocks_unreported():
 @plant(OUTBOX, "Receive")
 def outbox_without_keys():
     """The start of a workflow and its messages are unordered in the outbox."""
-    return _wrapped(transactional, "store", lambda original, *arguments, key: original(*arguments, key=""))
+    return _wrapped(client, "store", lambda original, *arguments, key: original(*arguments, key=""))
 
 
 @plant(OUTBOX)
@@ -375,7 +461,7 @@ def outbox_commits_early():
         connection.commit()
         return row_id
 
-    return _wrapped(transactional, "store", store)
+    return _wrapped(client, "store", store)
 
 
 @plant(OUTBOX, faults=("outage",))
@@ -415,13 +501,13 @@ def completion_does_not_wait():
 @plant("how='step', has_undo=True")
 def child_undone_twice():
     """The undo of `child.run` also runs for a child that was rolled back."""
-    return patch.object(execution.Execution, "_only_awaited", lambda *_: False)
+    return patch.object(Rollback, "_only_awaited", lambda *_: False)
 
 
 @plant("has_undo=False")
 def unrecorded_step_forgotten():
     """A rollback says that nothing stands, although it has interrupted a step without an undo."""
-    return patch.object(execution.Execution, "_may_have_run_unrecorded", lambda _: False)
+    return patch.object(Rollback, "_may_have_run_unrecorded", lambda _: False)
 
 
 @plant("Continue")
@@ -449,7 +535,7 @@ def restored_rollback_not_held():
 @plant("'post', has_undo=True", with_actions=True)
 def rerun_reuses_barrier():
     """A step that runs again after its undo has the `branch_id` of its first run."""
-    return patch.object(Actions, "branch_id", lambda actions, step: step.id)
+    return patch.object(OperatorActions, "branch_id", lambda actions, step: step.id)
 
 
 @plant("(has_undo=True.*){4}", with_actions=True)

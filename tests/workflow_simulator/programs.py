@@ -10,6 +10,11 @@ LIMITED = "limited"
 COMMON = ("free", LIMITED)
 SPECIAL = ("special",)
 """The two sets of functions. A worker defines one of them, or both."""
+CHANGES = ("order", "key", "note", "harmless")
+"""The steps have another order, as over a set. A finished one gets another key. All get another note. Or
+a finished one gets another note, and all have a timestamp and no undo, so nothing may halt."""
+MISTAKES = ("only tokens differ", "changes its note")
+"""These must halt the first run, so only scripted programs have them."""
 
 
 @dataclass
@@ -88,10 +93,13 @@ class Child:
 
 @dataclass
 class Each:
-    """Executes steps of one function, which differ in an argument. Changed code has them in another order,
-    as a loop over a set would, or gives them other arguments."""
+    """Executes steps of one function, which differ in their key, and get a token that each worker rotates."""
 
     steps: list
+    change: str = "order"
+    """What changed code does: one of `CHANGES`. Or what all code does wrong: one of `MISTAKES`."""
+    has_dates: bool = False
+    """Whether the keys are dates."""
 
 
 @dataclass
@@ -231,9 +239,11 @@ class Generator:
         return Patched(f"c{next(self._numbers)}", [inserted], [self._step()])
 
     def _each(self, program):
-        numbers = range(self._random.choice((2, 3)))
-        has_undo = self._random.random() < 0.8
-        return Each([Step(f"s{next(self._numbers)}", "async", has_undo) for _ in numbers])
+        numbers = [next(self._numbers) for _ in range(self._random.choice((2, 3)))]
+        change = CHANGES[numbers[0] % len(CHANGES)]
+        has_undo = self._random.random() < 0.8 and change != "harmless"
+        steps = [Step(f"s{number}", "async", has_undo) for number in numbers]
+        return Each(steps, change, has_dates=numbers[0] % 3 == 0)
 
     def _seconds(self):
         return self._random.choice((0.02, 0.1, 0.3, 1.0))
@@ -292,6 +302,12 @@ def only(body):
     receives = Counter(re.findall(r"Receive\(name='(\w+)'", repr(body)))
     root = Program("w0", "free", "", [*body, *starmap(Drain, receives.items())], [], receives)
     return {each.gid: each for each in (root, *programs)}
+
+
+def loop(change, *, has_dates=False):
+    """Return a body that waits after an `Each`, so that faults strike within that or after it."""
+    steps = [Step(f"s{number}", "async", has_undo=change != "harmless") for number in (1, 2, 3)]
+    return [Each(steps, change, has_dates), Sleep(1.0)]
 
 
 def lines(node, indent=""):

@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 from coordinator.storage import keys
 from coordinator.testing.disk import Disk
+from quorumlog._protocol.holds import DIFFERS
 from quorumlog._protocol.machine import EXPIRIES_MAX
 from quorumlog.workflows.journal import connection
 from quorumlog.workflows.worker import suspension
@@ -134,7 +135,7 @@ class Simulation(logging.Handler):
             report_unretrieved_exceptions()
             checks.check_end(history)
             await self._end_tasks()
-            if history.violation is None:
+            if history.violation is None and not history.has_mistake:
                 history.is_closed = False
                 self.counts["replays"] += await check_replays(self)
         finally:
@@ -215,6 +216,10 @@ class Simulation(logging.Handler):
             self.counts["held"] += 1
             self.history.held.discard(gid)
             await self.operate(f"/v1/transactions/{gid}/release?reason=checked")
+        elif DIFFERS in attention and self.history.has_mistake:
+            self.counts["mistakes"] += 1
+            is_aborting = self.history.records[gid].status == "aborting"  # a cancel has met the halt
+            await self.operate(f"/v1/transactions/{gid}/{'retry' if is_aborting else 'rollback'}")
         elif not ("failures in a row" in attention or "nondeterminism" in attention):
             self.history.fail("attention", f"{gid}: {attention}")
 

@@ -12,7 +12,18 @@ from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 from tests.workflow_simulator import checks
 from tests.workflow_simulator.__main__ import main
 from tests.workflow_simulator.history import History, Record
-from tests.workflow_simulator.programs import Child, Race, Sleep, Step, Together, Try, WaitFor
+from tests.workflow_simulator.programs import (
+    CHANGES,
+    MISTAKES,
+    Child,
+    Race,
+    Sleep,
+    Step,
+    Together,
+    Try,
+    WaitFor,
+    loop,
+)
 from tests.workflow_simulator.simulation import simulate
 
 
@@ -107,3 +118,12 @@ def test_every_prefix_is_replayed_if(name):
 def test_a_function_that_awaits_children_sees_neither_outages_nor_its_own_cancel_as_errors():
     body = [Child(f"w{number}", "function") for number in range(1, 6)]
     assert not any(simulate(seed, body).violation for seed in range(150))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [*CHANGES, *MISTAKES])
+def test_a_loop_ends_rightly_or_halts(change):
+    faults = ("crash", "change_code") if change in CHANGES else None
+    results = [simulate(seed, loop(change, has_dates=seed % 2 == 1), faults=faults) for seed in range(20)]
+    assert [(seed, each.violation) for seed, each in enumerate(results) if each.violation] == []
+    assert any(each.counts["mistakes"] for each in results) == (change in MISTAKES)

@@ -11,10 +11,10 @@ from quorumlog.http import Reply
 from quorumlog.routing import Node
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
+from quorumlog.workflows.execution.context import CALLER
 from quorumlog.workflows.execution.execution import Execution
 from quorumlog.workflows.journal.connection import HttpTransport
-from quorumlog.workflows.runtime.context import CALLER
-from quorumlog.workflows.runtime.environment import RealWorld
+from quorumlog.workflows.runtime.environment import RealEnvironment
 from quorumlog.workflows.runtime.thread_pool import StepThreads
 from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
@@ -74,7 +74,8 @@ class WorkerProcess(ClientProcess):
         super().__init__(simulation, name)
         self.functions = functions
         self.is_patched = simulation.is_patched
-        self.may_halt = bool(changed) or not self.is_patched
+        history = simulation.history
+        self.may_halt = bool({*changed} - history.harmless) or history.has_mistake or not self.is_patched
         """Whether it may meet journals that its code cannot replay."""
         self.is_open = False
         self.may_lose_claims = False
@@ -82,7 +83,7 @@ class WorkerProcess(ClientProcess):
         self.threads = Threads(simulation.shop)
         self.flows = Workflows(SERVICE, CLUSTER, patience_s=PATIENCE_S, attempts_max=2, **simulation.settings)
         interpreter = Interpreter(
-            simulation.history, simulation.shop, self.workflow, changed, is_patched=self.is_patched
+            history, simulation.shop, self.workflow, changed, is_patched=self.is_patched
         )
         self._workflows = {name: self._define(name, interpreter) for name in functions}
 
@@ -207,7 +208,7 @@ class Network:
         pass
 
 
-class World(RealWorld):
+class World(RealEnvironment):
     def __init__(self, shop, threads):
         self.threads = threads
         self.post = shop.post

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,21 +32,51 @@ UNDONE_ONCE = Difference(
     "RolledBack, do child, undo child",
     "A child that has rolled itself back was undone a second time, by its step.",
 )
+SWAPPED_POOL = Difference(
+    r"(?!suspension).*_pooled_url\.go",
+    'returns ["x at http://b/", "y at http://a/"]',
+    "Each result follows its URL: a journal identifies the data of steps, but not their tasks.",
+)
+OTHER_MIRROR = Difference(
+    r"(?!suspension).*_mirrors\.cancel",
+    "NeedsAttention, do x at a, do y at b",
+    "After that, a compensation would get another mirror than its step.",
+)
+OTHER_TIME = Difference(
+    r".*_and_times\.cancel",
+    "NeedsAttention, do 5, do 5, do 7",
+    "A compensation would get another time than its step.",
+)
+SINCE_0_6 = (
+    SWAPPED_POOL,
+    OTHER_MIRROR,
+    Difference(r"(?!suspension).*_midnight\.go", "NeedsAttention", "A task got the result for another day."),
+    Difference(r".*_earlier_round\.go", "NeedsAttention, do child", "The second round skipped its child."),
+)
+IN_NEW_JOURNALS = (
+    OTHER_TIME,
+    Difference(
+        r".*_only_a_pooled_\w+\..*", "NeedsAttention", "Nothing in a journal tells these steps apart."
+    ),
+    Difference(r".*_its_argument\..*", "NeedsAttention", "A replay lacked the step's change."),
+    Difference(
+        r"suspension\.child_with_a_random_id\.go",
+        "NeedsAttention, do child",
+        "A random id kept the workflow in memory, so it halted only after a restart.",
+    ),
+)
 DIFFERENCES = {
     "0.4.0": (
         UNDONE_ONCE,
+        OTHER_TIME,
+        SWAPPED_POOL,
         Difference(r".*\.tasks_over_a_set\.go", OWN_RESULTS, "Tasks in another order halted the workflow."),
         Difference(r".*_set_of_urls\.go", "returns [true, true]", "So did URLs in another order."),
         Difference(r".*_urls_alone\.go", 'returns ["http://b/", "http://a/"]', "So did a pool of URLs."),
         Difference(r".*_mirrors\.go", "do x at a, do y at b, returns null", "So did a pool of URLs."),
         Difference(r".*_pooled_token\.go", 'returns ["B", "A"]', "This journal identifies the tokens."),
         Difference(
-            r".*_pooled_url\.go",
-            'returns ["x at http://b/", "y at http://a/"]',
-            "This journal identifies the URLs, but not the tasks.",
-        ),
-        Difference(
-            r".*_(a_set|pooled_token|set_of_urls|pooled_url|urls_alone)\.cancel",
+            r".*_(a_set|midnight|pooled_token|set_of_urls|pooled_url|urls_alone)\.cancel",
             "RolledBack",
             "Another order also halted the rollback.",
         ),
@@ -58,23 +89,25 @@ DIFFERENCES = {
     "0.5.0": (
         UNDONE_ONCE,
         Difference(
-            r"deploy\.field_in_\w+\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
-        ),
-        Difference(
-            r".*\.id_of_an_earlier_round\.go", "do child, returns null", "An idempotent start halted it."
+            r"deploy\.field_in_result\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),
     ),
+    **dict.fromkeys(("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"), SINCE_0_6),
 }
+
+
+def changed(expected: dict[str, str], differences: Iterable[Difference]) -> dict[str, str]:
+    for difference in differences:
+        cases = [case for case in expected if re.fullmatch(difference.cases, case)]
+        assert any(expected[case] != difference.effects for case in cases), difference
+        expected = expected | dict.fromkeys(cases, difference.effects)
+    return expected
 
 
 @pytest.mark.usefixtures("fixed_ports")
 @pytest.mark.parametrize("release", JOURNALS.releases, ids=str)
 async def test_recorded_journals_end_as_with_their_release(release: Release, tmp_path: Path) -> None:
-    expected = JOURNALS.unpack(release, tmp_path)
-    for difference in DIFFERENCES.get(release.version, ()):
-        cases = [case for case in expected if re.fullmatch(difference.cases, case)]
-        assert any(expected[case] != difference.effects for case in cases), difference
-        expected |= dict.fromkeys(cases, difference.effects)
+    expected = changed(JOURNALS.unpack(release, tmp_path), DIFFERENCES.get(release.version, ()))
     assert await journals.run_phase("finish", tmp_path) == expected
 
 
@@ -84,4 +117,4 @@ async def test_the_previous_library_has_the_same_effects_on_a_current_member(tmp
         await member.serve()
         old = await effects(member.url, tmp_path / "old", library=library)
         assert old["restart.plain_steps.cancel"] == "RolledBack, do 9.90, do row, undo 9.90, undo row"
-        assert await effects(member.url, tmp_path / "new") == old
+        assert await effects(member.url, tmp_path / "new") == changed(old, (*SINCE_0_6, *IN_NEW_JOURNALS))

@@ -10,12 +10,12 @@ import json
 import os
 import sqlite3
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import aiohttp
 
 from quorumlog import NeedsAttention, RolledBack, Workflows
-from tests.compatibility.programs import until
 from tests.compatibility.replays.programs import PROGRAMS
 
 URL, DIRECTORY = sys.argv[1], Path(sys.argv[2])
@@ -64,20 +64,41 @@ async def until_shown(session, path, condition):
 
 
 async def begin(session, flow, gid):
+    """Run a workflow until it pauses, or halts."""
     await flow.start(gid)
-    paused = PAUSED / Shop(gid).case
-    await until(paused.exists)
+    shop = Shop(gid)
+    paused = PAUSED / shop.case
+    await until_shown(session, f"/{gid}", lambda shown: paused.exists() or shown.get("attention"))
+    if not paused.exists():
+        return shop.record(NeedsAttention.__name__)
     story = f"/{paused.read_text()}/story"
     await until_shown(session, story, lambda shown: any(step["type"] == "event" for step in shown["steps"]))
 
 
-async def finish(flow, gid):
+async def finish(session, flow, gid):
     shop = Shop(gid)
     await (flow.cancel(gid) if gid.endswith(".cancel") else flow.send((PAUSED / shop.case).read_text(), "go"))
+    if gid.endswith("_midnight.cancel"):  # a cancel that arrives while its replay is halting needs a retry
+        with suppress(RolledBack, NeedsAttention):
+            await flow.result(gid)
+        (await session.post(f"{URL}/v1/transactions/{gid}/retry")).release()
     try:
         shop.record(f"returns {json.dumps(await flow.result(gid), sort_keys=True)}")
     except (RolledBack, NeedsAttention) as error:
         shop.record(type(error).__name__)
+        if "tx accept" in str(error):
+            await accept(session, flow, gid)
+
+
+async def accept(session, flow, gid):
+    """Require that a workflow ends once its difference is accepted. Its further effects are dropped."""
+    file = DIRECTORY / Shop(gid).case
+    effects = file.read_text()
+    async with session.post(f"{URL}/v1/transactions/{gid}/accept?reason=harmless") as response:
+        assert response.ok, await response.text()
+    with suppress(RolledBack):
+        await flow.result(gid)
+    file.write_text(effects)
 
 
 async def serve(session, scenario):
@@ -101,8 +122,6 @@ async def serve(session, scenario):
 
     gids = [f"{service}.{name}.{end}" for name in PROGRAMS for end in ("go", "cancel")]
     gids.remove(f"{service}.child_with_a_random_id.cancel")  # no archive has this case
-    if os.environ["PHASE"] == "finish":  # an archive lacks the programs that were added later
-        gids = [gid for gid in gids if (PAUSED / Shop(gid).case).exists()]
     async with flows:
         if os.environ["PHASE"] == "begin":
             await asyncio.gather(*(begin(session, case, gid) for gid in gids))
@@ -111,7 +130,9 @@ async def serve(session, scenario):
             query = f"?service={service}&function=sentinel&state=waiting"
             await until_shown(session, query, lambda shown: shown["transactions"])
         if scenario == "suspension" or os.environ["PHASE"] == "finish":
-            await asyncio.gather(*(finish(case, gid) for gid in gids))
+            # Others have halted before their pause, or were added after an archive was recorded.
+            paused = [gid for gid in gids if (PAUSED / Shop(gid).case).exists()]
+            await asyncio.gather(*(finish(session, case, gid) for gid in paused))
 
 
 async def main():

@@ -10,6 +10,8 @@ from itertools import count, permutations
 from pathlib import Path
 from types import SimpleNamespace
 
+from pydantic import BaseModel
+
 from quorumlog.workflows.determinism.fingerprints import Inputs, JournalValues
 from quorumlog.workflows.determinism.inputs import named_arguments
 from quorumlog.workflows.migrations.digests import digest_of_call
@@ -26,7 +28,14 @@ class Node:
         self.neighbours = {self}
 
 
+class Open(BaseModel, extra="allow"):
+    id: int = 0
+
+
 VALUES = {
+    "extra field": lambda n: Open(more=n),
+    "extra fields": lambda n: [Open(more=n) for _ in range(100)],
+    "error": lambda n: ValueError(n),
     "string": lambda n: f"{n}.pdf",
     "long string": lambda n: "x" * 1_000 + str(n),
     "date": lambda n: date(2026, 1, 1 + n),

@@ -232,6 +232,7 @@ async def test_a_value_that_a_step_did_not_get_reaches_nothing(world: World, dia
 
 
 SETTINGS = {"currency": "EUR", "greeting": "Thank you"}
+CHANNEL = "web shop"
 TICKS = count(1_800_000_000)
 HARMLESS = {
     "a time": lambda: datetime.fromtimestamp(next(TICKS)),
@@ -244,6 +245,9 @@ HARMLESS = {
     "a rotated token": lambda: {"Authorization": SETTINGS["greeting"], "in": SETTINGS["currency"]},
     "a new client": lambda: [httplike(), SETTINGS["currency"]],
     "another host": lambda: f"https://{SETTINGS['greeting'].split()[0]}/orders",
+    "an added key": lambda: (
+        {"in": SETTINGS["currency"]} | ({"via": CHANNEL} if "Many" in SETTINGS["greeting"] else {})
+    ),
     "an id for tracing": lambda: uuid.uuid4().hex,
 }
 
@@ -328,3 +332,40 @@ async def test_an_operator_can_accept_a_difference(world: World, diary: Diary, e
         await act(world, "accept?")
         await asyncio.sleep(2)
     assert diary.lines == [ending]
+
+
+@dataclass(frozen=True)
+class Plan:
+    euros: int
+
+
+@pytest.mark.parametrize("form", ["a variable of a lambda", "a frozen constant"])
+@virtually
+async def test_an_undo_does_not_get_a_constant_that_a_deploy_has_changed(world: World, diary, form) -> None:
+    def version(euros: int):
+        plan = Plan(euros)
+
+        async def order(run: Run) -> None:
+            if form == "a frozen constant":
+                await run.step(charge, plan, undo=lambda _: diary.write("refund"))
+            else:
+                await run.step(lambda: charge(euros), undo=lambda: diary.write("refund"))
+            await run.event("go")
+
+        return order
+
+    await run_for(1, world, version(90))
+    await world.cancel("1")
+    with pytest.raises(NeedsAttention, match="had other arguments"):
+        await outcome(world, version(100))
+    assert diary.lines == []
+
+
+@virtually
+async def test_accepted_steps_still_get_their_own_results_in_another_order(world: World, diary) -> None:
+    await run_for(5, world, reserving(diary, "abc"), [])
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention):
+        await outcome(world, reserving(diary, "bdca"), [])
+    await act(world, "accept?")
+    assert await outcome(world, reserving(diary, "cab"), []) == {"a": "a!", "b": "b!", "c": "c!"}

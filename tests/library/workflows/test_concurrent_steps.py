@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from functools import partial
 from random import Random
 
@@ -77,6 +78,19 @@ async def test_finished_steps_get_their_own_results_in_another_order(world: Worl
     assert await outcome(world, fetching(combine, (2, 0, 1), make)) == [[n, n] for n in range(3)]
 
 
+@pytest.mark.parametrize("combine", [in_tasks, in_branches])
+@pytest.mark.parametrize(("action", "status"), [("accept?", "succeed"), ("rollback?", "failed")])
+@virtually
+async def test_shifted_items_halt_until_an_operator_decides(world: World, combine, action, status) -> None:
+    await run_for(4, world, fetching(combine, (0, 1, 2)))
+    await world.send("1", "go")
+    await run_for(5, world, shifted := fetching(combine, (1, 2, 3)))
+    assert "have changed places" in await world.attention("1")
+    await act(world, action)
+    await run_for(5, world, shifted)
+    assert await world.status("1") == status
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("combine", COMBINERS)
 @pytest.mark.parametrize("make", [VALUES["string"], "https://mirror-{}/".format], ids=["keys", "hosts"])
@@ -93,7 +107,7 @@ async def test_no_workflow_ends_with_a_wrong_result_if_some_are_unfinished(
         assert sorted(got) == [[n, n] for n in sorted(order)]
     else:
         assert combine is not in_tasks and [*order] != sorted(order)
-        assert "have changed places" in await world.attention("1")
+        assert re.search("have changed places|its replay waits", await world.attention("1"))
 
 
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop])
@@ -125,9 +139,7 @@ async def test_an_operator_can_let_such_a_workflow_go_on(world: World) -> None:
 @pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop])
 @pytest.mark.parametrize("in_digest", [True, False])
 @virtually
-async def test_a_journal_needs_a_new_worker_only_if_digests_confuse_concurrent_steps(
-    world, combine, in_digest
-):
+async def test_a_journal_needs_a_new_worker_only_if_digests_confuse_its_steps(world, combine, in_digest):
     async def one(n: int, run: Run) -> None:
         await run.step(lambda name: None, f"{n}.pdf") if in_digest else await run.step(
             lambda key: None, f"{n}.pdf"
@@ -138,7 +150,7 @@ async def test_a_journal_needs_a_new_worker_only_if_digests_confuse_concurrent_s
         await run.event("go")
 
     await run_for(1, world, archive)
-    assert (world.state("1").format == FORMAT_FINGERPRINTS) == (not in_digest and combine is not in_a_loop)
+    assert (world.state("1").format == FORMAT_FINGERPRINTS) == (not in_digest)
 
 
 SEATS = range(4)

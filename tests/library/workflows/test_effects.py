@@ -15,7 +15,8 @@ from quorumlog.http import Reply
 from quorumlog.workflows.journal.journal import Journal
 from tests.library.workflows.clients import connected
 from tests.library.workflows.diary import Diary, refuse
-from tests.library.workflows.world import PATIENCE_S, Process, World, running, virtually
+from tests.library.workflows.operators import act
+from tests.library.workflows.world import PATIENCE_S, Process, World, run_for, running, virtually
 
 URL = "http://shop.example/do"
 
@@ -330,3 +331,19 @@ async def test_a_warning_reaches_the_caller_once_through_any_parents(world: Worl
             )
     reasons = [(await world.coordinator.get(gid)).rollback_reason for gid in ("1cc", "1c")]
     assert reasons == ["no stock", f"no stock; {WORK_MAY_STAND}"]
+
+
+@virtually
+async def test_a_patch_does_not_hide_a_step_that_older_code_has_begun(world: World) -> None:
+    def version(is_patched: bool):
+        async def order(run: Run) -> None:
+            if is_patched and await run.patched("check"):
+                await run.step(nothing, undo=nothing)
+            await run.step(asyncio.sleep, 500)
+
+        return order
+
+    await run_for(1, world, version(is_patched=False))
+    await act(world, "rollback?")
+    async with running(world, version(is_patched=True)) as order:
+        assert await may_be_committed(order)

@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from ..._protocol.entries import FINGERPRINT_START
+from ..._protocol.entries import FINGERPRINT_START, Entry
 from ..introspection.functions import literals_in
 from ..introspection.shared_state import nonlocal_names, shared_among
 from ..migrations.digests import Digest
@@ -44,12 +44,6 @@ class Fingerprint(NamedTuple):
     """The hashes of the other values, joined."""
     fields: str
     """The tags of the inputs and of their fields, joined."""
-
-    @classmethod
-    @lru_cache(1_024)
-    def decode(cls, text: str) -> Fingerprint:
-        """Parse `Entry.sibling`, whose first part is a mark."""
-        return cls(*text.split(",")[1 : 1 + len(cls._fields)])
 
     def encode(self, mark: str = FINGERPRINT_START) -> str:
         return ",".join((mark, *self))
@@ -123,7 +117,7 @@ class Inputs:
 
     def are_shared(self, inputs: Sequence[Input]) -> bool:
         """Return whether all these are shared state. This is too slow to do for every step."""
-        if any(self.is_scalar(each) and each.holder is None for each in inputs):
+        if any((self.is_scalar(each) or each.is_constant) and each.holder is None for each in inputs):
             return False
         ids = {
             id(each.value if each.holder is None or not self.is_scalar(each) else each.holder)
@@ -177,6 +171,17 @@ class Inputs:
         if self._names is None:
             self._names = nonlocal_names(self._workflow, self.digest.function)
         return self._names.get(id(value))
+
+
+def fingerprint_of(entry: Entry) -> Fingerprint | None:
+    """Return the fingerprint in an entry, if it has one."""
+    return _decode(entry.sibling) if entry.sibling.startswith(FINGERPRINT_START) else None
+
+
+@lru_cache(1_024)
+def _decode(text: str) -> Fingerprint:
+    _mark, *hashes = text.split(",")
+    return Fingerprint(*hashes[: len(Fingerprint._fields)])
 
 
 def texts_in(data: str) -> Iterator[str]:

@@ -19,14 +19,17 @@ from base64 import b64encode
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, time, timedelta
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import blake2s
 from itertools import chain, compress, repeat
 from numbers import Number
 from operator import attrgetter, is_not, itemgetter, methodcaller
+from pathlib import PurePath
 from types import FunctionType, MappingProxyType, MethodType, SimpleNamespace
 from typing import Any, Final, Literal, NamedTuple
+from uuid import UUID
 
 from ..._protocol.redaction import is_credential_name
 from ...values import parameters_of
@@ -42,6 +45,20 @@ REVISITS_MAX: Final = 20_000
 """How often objects are described again because several others refer to them. A graph could take forever."""
 
 _BARE: Final = frozenset((int, float, bool, type(None)))
+_SCALARS: Final = (
+    str,
+    bytes,
+    bytearray,
+    Number,
+    range,
+    type,
+    date,
+    time,
+    timedelta,
+    PurePath,
+    UUID,
+    Exception,
+)
 _VALUE_PACKAGES: Final = frozenset(
     ("datetime", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl", "zoneinfo")
 )
@@ -64,6 +81,12 @@ class Input(NamedTuple):
     """The cell of a closure that has the value, if any."""
     is_location: bool = False
     """Whether all of it only says where the step runs, as a database does."""
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether it is a container that cannot change."""
+        cls: type = type(self.value)
+        return _kind_of(cls) == "constant"
 
 
 class Value(NamedTuple):
@@ -183,7 +206,8 @@ class Description:
             parts = [
                 self._named(repr(name), each, f"{path}.{name}", is_secret, name) for name, each in fields
             ]
-            return _unordered(parts)
+            extra = getattr(value, "__pydantic_extra__", None) or {}
+            return _unordered([*parts, *(self._item(k, v, path, is_secret) for k, v in [*extra.items()])])
         items = [*value.items()] if issubclass(kind, Mapping) else [*value]
         if len(items) + len(self.values) > VALUES_MAX and len(items) > 2:
             return self._bulk(kind, items, path, is_secret)
@@ -283,7 +307,7 @@ class Description:
         """Describe distinct rows of one class. Return "" if they do not have the same columns."""
         first, columns = rows[0], list[tuple[str, str, Callable[[Any], Any]]]()
         kind: type = type(first)
-        if field_names(kind):
+        if field_names(kind) and getattr(first, "__pydantic_extra__", None) is None:
             columns = [(name, f"{path}.{name}", attrgetter(name)) for name in self._names(rows, path)]
         elif kind in (dict, tuple) and {*map(len, rows)} == {len(first)}:
             if kind is dict and {*map(type, first)} == {str}:
@@ -324,11 +348,14 @@ def bound_inputs(function: Any) -> Iterator[Input]:
         yield from named_arguments(function.func, function.args, prefix="partial ")
         yield from (Input(name, name, value) for name, value in function.keywords.items())
     elif kind is not FunctionType:
-        yield Input("self", "self", getattr(function, "__self__", function))
+        if not isinstance(owner := getattr(function, "__self__", function), type):  # a class may be renamed
+            yield Input("self", "self", owner)
     elif hasattr(function, "__wrapped__"):
         yield from bound_inputs(unwrap(function))
     elif "<locals>" in function.__qualname__:
-        yield from (Input(name, name, value, cell) for name, value, cell in closure_of(function))
+        is_lambda = function.__name__ == "<lambda>"  # it assigns to no variable, so they are its arguments
+        for name, value, cell in closure_of(function):
+            yield Input(name, name, value, None if is_lambda else cell)
         for name, value in (*positional_defaults(function), *(function.__kwdefaults__ or {}).items()):
             yield Input(name, name, value)
 
@@ -349,17 +376,22 @@ def _kind_of(
         return "enum"
     if hasattr(kind, "get_secret_value"):
         return "secret"
-    if issubclass(kind, tuple | frozenset):
+    if issubclass(kind, tuple | frozenset) or (has_fields and _is_frozen(kind)):
         return "constant"
     if has_fields or issubclass(kind, list | dict | set | deque | MappingProxyType | SimpleNamespace):
         return "data"
-    if kind in _BARE or issubclass(kind, str | bytes | bytearray | Number | range | type):
+    if kind in _BARE or issubclass(kind, _SCALARS):
         return "scalar"
     if package in _VALUE_PACKAGES or hasattr(kind, "SerializeToString"):
         return "scalar"
     if kind in (FunctionType, MethodType, partial):
         return "callable"
     return "engine" if package == "quorumlog" else "object"
+
+
+def _is_frozen(kind: Any) -> bool:
+    options = getattr(kind, "__dataclass_params__", None)
+    return bool(options.frozen if options else getattr(kind, "model_config", {}).get("frozen"))
 
 
 def _text_of(value: Any) -> str:

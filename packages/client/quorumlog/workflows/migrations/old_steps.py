@@ -88,10 +88,9 @@ class OldSteps:
     def closeness(self, recorded: Entry, digest: Digest) -> int:
         return len(self._had[recorded.id] & self._hashes_of(digest)) if self._had.get(recorded.id) else 0
 
-    def was(self, lender: Entry, digest: Digest) -> bool:
-        """Return whether a step with the same digest has more in common with a lender than its times."""
-        had = self._had.get(lender.id, set())
-        return self.is_exact(lender, digest) or bool(had - self._times and self.may_be(lender, digest))
+    def is_closest(self, lender: Entry, digest: Digest) -> bool:
+        """Return whether a lender had values besides times, and a step with the same digest has them all."""
+        return bool(self._had.get(lender.id, set()) - self._times) and self.may_be(lender, digest)
 
     def _hashes_of(self, digest: Digest) -> set[str]:
         if self._last is None or self._last[0] is not digest:
@@ -103,21 +102,24 @@ class OldSteps:
 
 
 class OldWorkers:
-    """Finds the concurrent steps that a worker of the previous release would take for one another: it knows
-    no fingerprints, and compares only digests, apart from an index."""
+    """Finds the steps that a worker of the previous release would take for one another. It knows no
+    fingerprints, and compares only digests: those of concurrent steps without an index."""
 
     def __init__(self) -> None:
         self._first: dict[Hashable, object] = {}
 
-    def would_confuse(self, step: Entry, digest: Digest, fingerprint: str, values: Sequence[str]) -> bool:
+    def would_confuse(
+        self, step: Entry, digest: Digest, fingerprint: str, values: Sequence[str], *, is_concurrent: bool
+    ) -> bool:
         """`values` are the texts of the step's values."""
+        if self._first.setdefault((step.name, step.arguments), fingerprint) != fingerprint:
+            return True
+        if not is_concurrent:
+            return False
         simple = ("" if each.isdecimal() else each for each in digest.simple)
-        without_index = step.name, *simple, *step.arguments.split(":")[2:]
+        without_index = "", step.name, *simple, *step.arguments.split(":")[2:]
         others = hash(tuple(each for each in values if not each.isdecimal()))
-        return (
-            self._first.setdefault((step.name, step.arguments), fingerprint) != fingerprint
-            or self._first.setdefault(("", *without_index), others) != others
-        )
+        return self._first.setdefault(without_index, others) != others
 
 
 def _task_hash(digest: Digest) -> str:

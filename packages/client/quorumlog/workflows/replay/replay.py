@@ -69,6 +69,8 @@ class Replay:
         self.task_ids: set[str] = set()
         """The first ids of the user's tasks, which compete for them. The beginnings of these steps are
         recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
+        self.displaced: set[str] = set()
+        """Those that went to a task whose step matches no recorded one, and whose own id was taken."""
         self.patches: dict[str, bool] = {}
         """The patches that the function has come to, and whether any branch has taken the new path."""
         self.calls = 0
@@ -235,11 +237,17 @@ class Replay:
         if recorded is None or is_own is None or (next_id not in self.operations and is_own(recorded)):
             return next_id
         prefix = next_id.rstrip("0123456789")
+        left = None
         for entry in self.recorded.values():
             is_free = entry.id not in self.operations and entry.id.removeprefix(prefix).isdigit()
-            if is_free and entry.kind == "begun" and entry.id.startswith(prefix) and is_own(entry):
-                return entry.id
-        return next_id
+            if is_free and entry.kind == "begun" and entry.id.startswith(prefix):
+                if is_own(entry):
+                    return entry.id
+                left = entry.id if entry.id in self.task_ids else left
+        if left is None or next_id not in self.operations:
+            return next_id
+        self.displaced.add(left)
+        return left
 
     def _defer_cancel(self, task: object, operation: Operation) -> bool:
         """Defer a cancellation that the journal does not have, until the replay is over.
