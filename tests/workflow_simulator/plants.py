@@ -298,7 +298,7 @@ def tokens_compared():
 
 
 @plant(body=loop("only tokens differ"))
-def lookalikes_unnoticed():
+def ambiguous_steps_unnoticed():
     """The first run goes on although only their tokens tell two steps apart."""
     return patch.object(AmbiguousSteps, "add", lambda *_, **__: None)
 

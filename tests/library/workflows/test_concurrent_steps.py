@@ -216,3 +216,30 @@ async def test_results_follow_the_order_of_a_rerun(world: World, seed: int) -> N
     await world.send("1", "go")
     assert await outcome(world, bookings.shuffled()) == [[seat, seat] for seat in SEATS]
     assert bookings.booked == bookings.cancelled == {*SEATS}
+
+
+@pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop])
+@virtually
+async def test_an_accept_of_another_difference_swaps_no_results(world, combine):
+    def version(order, price):
+        async def echo(x):
+            return x
+
+        async def one(name, run):
+            return [name, await run.step(echo, name)]
+
+        async def archive(run: Run):
+            found = await combine(run, one, order)
+            await run.step(asyncio.sleep, 0, price)
+            await run.event("go")
+            await run.step(asyncio.sleep, 0, price)
+            return sorted(found)
+
+        return archive
+
+    await run_for(2, world, version("ab", 2000))
+    await world.send("1", "go")
+    await run_for(5, world, version("ba", 3000))
+    assert "would reach" in await world.attention("1")
+    await act(world, "accept?")
+    assert await outcome(world, version("ba", 3000)) == [["a", "a"], ["b", "b"]]
