@@ -27,7 +27,7 @@ class Payment:
     card_token: str = ""
 
 
-def charge(what: object = None, password: object = None) -> None: ...
+def charge(what: object = None, more: object = None) -> None: ...
 
 
 def reserving(diary: Diary, order: str):
@@ -105,7 +105,7 @@ async def test_steps_may_change_places_only_if_both_are_done(world: World, diary
 
 def paying(diary: Diary, make_arguments):
     async def order(run: Run) -> None:
-        await run.step(lambda *_: None, *make_arguments(), undo=lambda *got: diary.write(f"refund {got[0]}"))
+        await run.step(charge, *make_arguments(), undo=lambda *got: diary.write(f"refund {got[0]}"))
         await run.event("go")
 
     return order
@@ -142,11 +142,10 @@ async def test_an_operator_can_undo_such_a_step_by_hand(world: World, diary: Dia
     [
         lambda: [90, object()],
         lambda: [90, STOCK],
-        lambda: [90, *["EUR"] * (10 - STOCK["apples"])],
     ],
 )
 @virtually
-async def test_an_undo_runs_in_spite_of_clients_shared_state_and_added_arguments(world, diary, make) -> None:
+async def test_an_undo_runs_in_spite_of_clients_and_shared_state(world, diary, make) -> None:
     STOCK["apples"] = 10
     await run_for(1, world, paying(diary, make))
     STOCK["apples"] = 9
@@ -240,6 +239,8 @@ HARMLESS = {
         "at": datetime.fromtimestamp(next(TICKS)).isoformat(),
         "in": SETTINGS["currency"],
     },
+    "the same time twice": lambda: datetime(2026, 1, len(SETTINGS["greeting"])),
+    "a time in a text": lambda: f"at {datetime.fromtimestamp(next(TICKS))}",
     "Unix time": lambda: [next(TICKS), SETTINGS["currency"]],
     "a changed constant": lambda: SETTINGS["greeting"],
     "a rotated token": lambda: {"Authorization": SETTINGS["greeting"], "in": SETTINGS["currency"]},
@@ -279,12 +280,14 @@ async def test_a_difference_that_reaches_nothing_halts_nothing(
 
 
 @pytest.mark.parametrize("extra", [lambda: next(TICKS), lambda: uuid.uuid4().hex], ids=["a time", "an id"])
+@pytest.mark.parametrize("in_one_text", [False, True])
 @virtually
-async def test_a_new_value_in_each_run_does_not_hide_another_order(world: World, diary, extra) -> None:
+async def test_a_new_value_in_each_run_does_not_hide_another_order(world, diary, extra, in_one_text) -> None:
     def version(items: list[str]):
         async def order(run: Run) -> None:
             for item in items:
-                await run.step(lambda item, _: diary.write(item), item, extra())
+                given = (f"{item}/{extra()}", "") if in_one_text else (item, extra())
+                await run.step(lambda item, _: diary.write(item.partition("/")[0]), *given)
                 await run.event("go")
 
         return order
@@ -369,3 +372,41 @@ async def test_accepted_steps_still_get_their_own_results_in_another_order(world
         await outcome(world, reserving(diary, "bdca"), [])
     await act(world, "accept?")
     assert await outcome(world, reserving(diary, "cab"), []) == {"a": "a!", "b": "b!", "c": "c!"}
+
+
+@virtually
+async def test_a_list_in_another_order_reaches_no_new_step(world: World, diary: Diary) -> None:
+    def version(*names: str):
+        async def order(run: Run) -> None:
+            prices = await run.step(lambda names: [*map(len, names)], [*names])
+            await run.event("go")
+            for name, price in zip(names, prices, strict=True):
+                await run.step(diary.write, f"{name} pays {price}")
+
+        return order
+
+    await run_for(1, world, version("anna", "robert"))
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="the new value would reach"):
+        await outcome(world, version("robert", "anna"))
+    assert diary.lines == []
+
+
+@virtually
+async def test_a_value_that_a_step_did_not_get_reaches_no_url(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.step(charge, reference := uuid.uuid4())
+        await run.event("go")
+        await run.post(f"http://shop/holds/{reference}/confirm")
+
+    await run_for(1, world, order)
+    await world.send("1", "go")
+    with pytest.raises(NeedsAttention, match="the new value would reach"):
+        await outcome(world, order)
+
+
+@virtually
+async def test_an_undo_gets_an_argument_that_a_deploy_has_added(world: World, diary: Diary) -> None:
+    await run_for(1, world, paying(diary, lambda: [90]))
+    await world.cancel("1")
+    assert await outcome(world, paying(diary, lambda: [90, "EUR"])) == "rolled back: cancelled"

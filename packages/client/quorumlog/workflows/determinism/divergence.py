@@ -26,6 +26,7 @@ from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..signals import Halted
 from .fingerprints import Fingerprint, Inputs, fingerprint_of, texts_in
+from .inputs import Value, plain_value
 from .recorded_steps import STEP_TYPES, RecordedSteps, has_inputs
 from .taints import Difference, Taints
 
@@ -177,7 +178,9 @@ class Divergence:
             raise self._moved(lender)
         self._check_lost(step.entry, inputs)
         if will_run and self._taints:
-            self._check_tainted(inputs.texts, f"step {step.id}, {redact(step.entry.name)}")
+            self._check_tainted(
+                [*_path_of(step.entry), *inputs.all_values], f"step {step.id}, {redact(step.entry.name)}"
+            )
 
     def check_compensation(self, step: Entry) -> None:
         """Raise Halted if a compensation would not get what its step got, apart from shared state."""
@@ -209,12 +212,12 @@ class Divergence:
     def check_new_call(self, call: Entry, inputs: Inputs) -> None:
         """Raise Halted if a call has what a recorded one has lost, or a tainted value."""
         self._check_lost(call, inputs)
-        self._check_tainted([call.name, *inputs.texts], f"the workflow {call.name}")
+        self._check_tainted([plain_value(call.name), *inputs.all_values], f"the workflow {call.name}")
 
     def check_output(self, data: str, target: str) -> None:
         """Raise Halted if JSON that leaves the workflow has a tainted value. `target` says where it goes."""
         if self._taints:
-            self._check_tainted([*texts_in(data)], target)
+            self._check_tainted([*map(plain_value, texts_in(data))], target)
 
     # --- values that differ ---------------------------------------------------------------------------------
 
@@ -233,8 +236,8 @@ class Divergence:
         for loser in self._taints.losers(step, inputs):
             raise self._moved(loser)
 
-    def _check_tainted(self, texts: Sequence[str], target: str) -> None:
-        if taint := self._taints.find(texts):
+    def _check_tainted(self, values: Sequence[Value], target: str) -> None:
+        if taint := self._taints.find(values):
             step, had = taint.step, "had" if taint.is_certain else "may have had"
             name, given = redact(step.name), taint.value.input.name
             raise Halted(_REACHES.format(id=step.id, name=name, had=had, input=given, target=target))
@@ -243,6 +246,10 @@ class Divergence:
         """Return the error for a recorded step that has changed places, and bar its compensation."""
         self._changed[step.id] = None
         return Halted(_MOVED.format(name=redact(step.name), id=step.id))
+
+
+def _path_of(step: Entry) -> list[Value]:
+    return [plain_value(step_name(step))] if step.type == "post" else []
 
 
 def _check_patches(recorded: Entry, inputs: Inputs, known: Collection[str]) -> None:

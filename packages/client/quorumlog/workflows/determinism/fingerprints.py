@@ -22,12 +22,11 @@ from ..._protocol.entries import FINGERPRINT_START, Entry
 from ..introspection.functions import literals_in
 from ..introspection.shared_state import nonlocal_names, shared_among
 from ..migrations.digests import Digest
-from .inputs import Description, Input, Value, bound_inputs
+from .inputs import Description, Input, Value, bound_inputs, plain_value
 
 _HASH_CHARACTERS: Final = 8
 _TAG_CHARACTERS: Final = 4
-_NO_SECRET: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d|^[12]\d{9}(\d{3})*$|^-?\d{1,3}$")
-"""Times, also in Unix time, and small numbers."""
+_SMALL_NUMBER: Final = re.compile(r"-?\d{1,3}")
 _JSON_SCALAR: Final = re.compile(r'"((?:[^"\\]++|\\.)*+)"|(-?\d[\d.]*)')
 
 
@@ -40,6 +39,8 @@ class Fingerprint(NamedTuple):
     """That of the inputs that are single values, if there are others too."""
     private: str
     """That of the values that have no hash of their own."""
+    order: str
+    """That of all values in their order, if there are several."""
     values: str
     """The hashes of the other values, joined."""
     fields: str
@@ -108,8 +109,10 @@ class Inputs:
         return self._restricted[fields]
 
     @property
-    def texts(self) -> list[str]:
-        return [each.text for each in (*self.parts.values, *self.parts.keys)]
+    def all_values(self) -> list[Value]:
+        """Its values, its keys, and the texts among what is hidden."""
+        hidden = [each for values in self.parts.hidden.values() for each in values if type(each) is str]
+        return [*self.parts.values, *self.parts.keys, *map(plain_value, hidden)]
 
     def is_scalar(self, given: Input) -> bool:
         """Return whether an input has no container in its data."""
@@ -139,6 +142,7 @@ class Inputs:
             else "",
             self.hash(scalars) if len(scalars) < len(parts.data) else "",
             self.hash_together(private),
+            self.hash([("", each.text) for each in parts.values]) if len(parts.values) > 1 else "",
             "".join(sorted(values)),
             "".join(sorted(parts.fields)),
         )
@@ -147,7 +151,7 @@ class Inputs:
         """Return whether a value might be a secret."""
         if value.kind is list or issubclass(value.kind, bytes | bytearray):
             return True
-        if issubclass(value.kind, float | timedelta) or _NO_SECRET.search(value.text):
+        if value.is_time or issubclass(value.kind, float | timedelta) or _SMALL_NUMBER.fullmatch(value.text):
             return False
         return value.text not in literals_in(self._workflow) and value.text not in self.journal
 

@@ -16,8 +16,8 @@ from __future__ import annotations
 import re
 import struct
 from base64 import b64encode
-from collections import deque
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections import ChainMap, UserDict, UserList, deque
+from collections.abc import Callable, Container, Iterator, Mapping, MappingView, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
@@ -59,11 +59,28 @@ _SCALARS: Final = (
     UUID,
     Exception,
 )
+_CONTAINERS: Final = (
+    list,
+    dict,
+    set,
+    deque,
+    MappingProxyType,
+    SimpleNamespace,
+    UserDict,
+    UserList,
+    ChainMap,
+    MappingView,
+)
 _VALUE_PACKAGES: Final = frozenset(
     ("datetime", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl", "zoneinfo")
 )
 """The packages whose objects are values, for which `str` has no side effect."""
-_URL: Final = re.compile(r"([\w+.-]+://)(?:([^/?]*)@)?([^/?\s]*)([^?\s]*)\??(\S*)")
+_URL: Final = re.compile(r"([\w+.-]+://)(?:([^/?\s]*)@)?([^/?\s]*)([^?\s]*)\??(\S*)")
+_TIME: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d(?:[T ]\d\d:[\d:.]*\d)?|\d\d:\d\d:\d\d(?:\.\d+)?|\b[12]\d{9}(?:\.\d+|\d{3})*\b)"
+    r"(?:Z|[+-]\d\d:\d\d)?"
+)
+"""A date, a time or a Unix time, and its zone."""
 _HOST: Final = re.compile(r"\0([\w+.-]+://[^/\0\s]*)")
 """That of each URL in a column."""
 
@@ -94,7 +111,16 @@ class Value(NamedTuple):
 
     text: str
     kind: type
+    """`list` for a large container."""
     input: Input
+    source: object = None
+    """The object that it is, or is a part of."""
+    is_time: bool = False
+
+
+def plain_value(text: str) -> Value:
+    """Return a text that is in no input as a value."""
+    return Value(text, str, Input("", "", text))
 
 
 class Description:
@@ -176,7 +202,10 @@ class Description:
         if "://" in text and (url := _URL.fullmatch(text)):
             text = self._url(*url.groups())
         if value is not None and kind is not bool:
-            self.values.append(Value(text, kind, self._input))
+            parts = _TIME.split(text)  # a time that differs must not hide whether the rest does
+            self.values += [Value(each, kind, self._input, value, is_time=True) for each in parts[1::2]]
+            if rest := " ".join(filter(None, parts[::2])):
+                self.values.append(Value(rest, kind, self._input, value))
         return text if kind in _BARE else repr(text)
 
     def _url(self, scheme: str, user: str | None, host: str, path: str, query: str) -> str:
@@ -201,7 +230,7 @@ class Description:
                 self._named(each.key, each.value, path, is_secret, each.name) for each in bound_inputs(value)
             ]
             return f"{getattr(value, '__name__', '')}({','.join(parts)})"
-        if field_names(kind) or kind is SimpleNamespace:
+        if field_names(kind) or issubclass(kind, SimpleNamespace) or hasattr(kind, "__attrs_attrs__"):
             fields = ((name, _field_of(value, name)) for name in self._names([value], path))
             parts = [
                 self._named(repr(name), each, f"{path}.{name}", is_secret, name) for name, each in fields
@@ -218,7 +247,10 @@ class Description:
         if len(items) == 2 and type(items[0]) is str and not issubclass(kind, set | frozenset):  # as a header
             name = self._describe(items[0], path, is_secret)
             return f"[{self._named(name, items[1], path, is_secret, items[0])}]"
+        count = len(self.values)
         parts = [self._describe(each, path, is_secret) for each in items]
+        if issubclass(kind, set | frozenset):
+            self.values[count:] = sorted(self.values[count:], key=attrgetter("text"))
         return _unordered(parts) if issubclass(kind, set | frozenset) else f"[{','.join(parts)}]"
 
     def _item(self, key: Any, value: Any, path: str, is_secret: bool) -> str:
@@ -235,7 +267,8 @@ class Description:
         """Return the fields that count, of records of one class."""
         cls: type = type(records[0])
         names, declared = [], field_names(cls)
-        for name in sorted(declared or vars(records[0])):
+        of_attrs = [each.name for each in getattr(cls, "__attrs_attrs__", ())]
+        for name in sorted(declared or of_attrs or getattr(records[0], "__dict__", ())):
             field = tag(f"{path}.{name}")
             is_added = self._known_fields is not None and field not in self._known_fields
             if not (is_added and declared and all(has_default(each, name) for each in records)):
@@ -336,8 +369,12 @@ def named_arguments(
     if not arguments:
         return []
     parameters = parameters_of(function)
-    names = chain(parameters.positional[skipped:], repeat(parameters.more_positional))
-    return [Input(f"{prefix}{index}", next(names), value) for index, value in enumerate(arguments)]
+    names = parameters.positional[skipped:]
+    named = [
+        Input(f"{prefix}{index}", *each) for index, each in enumerate(zip(names, arguments, strict=False))
+    ]
+    rest = [*arguments[len(names) :]]
+    return [*named, Input(f"{prefix}*", parameters.more_positional, rest)] if rest else named
 
 
 def bound_inputs(function: Any) -> Iterator[Input]:
@@ -378,7 +415,7 @@ def _kind_of(
         return "secret"
     if issubclass(kind, tuple | frozenset) or (has_fields and _is_frozen(kind)):
         return "constant"
-    if has_fields or issubclass(kind, list | dict | set | deque | MappingProxyType | SimpleNamespace):
+    if has_fields or issubclass(kind, _CONTAINERS) or hasattr(kind, "__attrs_attrs__"):
         return "data"
     if kind in _BARE or issubclass(kind, _SCALARS):
         return "scalar"

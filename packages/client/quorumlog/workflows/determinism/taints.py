@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from datetime import date
 from typing import Final, NamedTuple
 
 from ..._protocol.entries import Entry
@@ -21,6 +22,7 @@ PART_CHARACTERS_MIN: Final = 4
 
 _SERIAL: Final = re.compile(r"(?=[A-Za-z]{0,11}\d)[0-9A-Za-z]{12}(?![0-9A-Za-z])")
 """The end of a long id. It is tainted by itself too, since the function may build several texts from it."""
+_ID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}|[0-9a-f]+")
 _ANY_PRIVATE: Final = "any"
 """Stands for a lost hash that an id shares. If that is new in each run, it may hide a value that moves."""
 
@@ -54,17 +56,25 @@ class Difference(NamedTuple):
             for index in range(len(private))
         ):
             lost |= {recorded.private}
-            if len(private) > 1 and any(map(_SERIAL.search, private)):
+            is_one_id = len(private) == 1 and _ID.fullmatch(private[0])
+            if not is_one_id and any(_new_serials(each, inputs) for each in private):
                 lost |= {_ANY_PRIVATE}
-        if not lost:  # values were only added, as with a new field, or else a key differs
-            return cls(lost, [] if gained else inputs.parts.keys)
+        if not lost and gained:  # values were only added, as with a new field
+            return cls(lost, [])
+        if not lost:
+            is_reordered = recorded.order != inputs.fingerprint.order  # as a list from a set
+            return cls(lost, inputs.parts.values if is_reordered else inputs.parts.keys)
         if recorded.scalars and recorded.scalars == inputs.fingerprint.scalars:
             gained = [each for each in gained if not inputs.is_scalar(each.input)]
         return cls(lost, gained)
 
     def is_within_journal(self, inputs: Inputs) -> bool:
         """Return whether one value of the journal has replaced another. No clock or constant does that."""
-        return any(each.text in inputs.journal for each in self.gained) and inputs.has_in_journal(self.lost)
+        return (
+            bool(self.lost)
+            and any(each.text in inputs.journal for each in self.gained)
+            and inputs.has_in_journal(self.lost)
+        )
 
 
 class Taints:
@@ -86,8 +96,7 @@ class Taints:
         is_one_private = sum(map(inputs.is_private, difference.gained)) < 2
         for value in difference.gained:
             taint = Taint(step, value, inputs, is_one_private or not inputs.is_private(value))
-            serials = (each for each in _SERIAL.findall(value.text) if not inputs.journal.has_part(each))
-            self._tainted |= dict.fromkeys(filter(None, (value.text, *serials)), taint)
+            self._tainted |= dict.fromkeys((value.text, *_new_serials(value.text, inputs)), taint)
 
     def losers(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
         """Yield the like steps that have lost one of these values."""
@@ -97,15 +106,22 @@ class Taints:
                 if loser := self._lost.get((group, each)):
                     yield loser
 
-    def find(self, texts: Sequence[str]) -> Taint | None:
-        """Return a tainted value that is among the texts, or in one of them."""
+    def find(self, values: Sequence[Value]) -> Taint | None:
+        """Return a tainted value that is among these, or in one of them."""
         if not self._tainted:
             return None
-        joined = "\n".join(texts)
-        whole = {*texts, *_SERIAL.findall(joined)}
+        texts = _Texts([each.text for each in values])
+        without_times = _Texts([each.text for each in values if not issubclass(each.kind, date)])
         for text, taint in [*self._tainted.items()]:
-            is_one_of_many = taint.value.kind is list and text != taint.value.text  # too many to search for
-            if text in whole or (len(text) >= PART_CHARACTERS_MIN and not is_one_of_many and text in joined):
+            if issubclass(taint.value.kind, date):  # an equal one is another reading of the clock
+                is_found = without_times.has(text) or any(
+                    each.source is taint.value.source for each in values
+                )
+            elif taint.value.kind is list and text != taint.value.text:  # too many to search for
+                is_found = text in texts.whole
+            else:
+                is_found = texts.has(text)
+            if is_found:
                 is_confirmed = not taint.is_certain and taint.value.text in self._confirmed
                 if not (is_confirmed or taint.inputs.are_shared([taint.value.input])):
                     return taint
@@ -114,6 +130,24 @@ class Taints:
 
     def __bool__(self) -> bool:
         return bool(self._tainted)
+
+
+class _Texts:
+    """Texts in which to look for tainted values."""
+
+    def __init__(self, texts: Sequence[str]) -> None:
+        self._joined = "\n".join(texts)
+        self.whole = {*texts, *_SERIAL.findall(self._joined)}
+
+    def has(self, text: str) -> bool:
+        """Return whether one is this text, or has it between other words."""
+        if text in self.whole or len(text) < PART_CHARACTERS_MIN or text not in self._joined:
+            return text in self.whole
+        return len(text) > 100 or bool(re.search(f"(?<![a-z]){re.escape(text)}(?![a-z])", self._joined))
+
+
+def _new_serials(text: str, inputs: Inputs) -> list[str]:
+    return [each for each in _SERIAL.findall(text) if not inputs.journal.has_part(each)]
 
 
 def _group(entry: Entry) -> str:
