@@ -16,6 +16,7 @@ import pytest
 
 from kvstore.client import Client, ClientError
 from kvstore.snapshots.progress import no_progress
+from quorumlog.initiator import TOKEN_VARIABLE
 from quorumlog_server.archive.survey import Survey, Target, survey_for
 from tests.coordinator.bank import audit, ledger
 from tests.process.backups import QUORUMLOG, restore, snapshot
@@ -69,6 +70,9 @@ async def put(client: Client, value: bytes = b"") -> int:
     return (await client.put("key", value)).header.revision
 
 
+TOKEN = "0123456789abcdef" * 2
+
+
 class SecureCoordinators(Coordinators):
     """Each member also serves clients with mutual TLS. The health check logs in once that is required."""
 
@@ -81,6 +85,9 @@ class SecureCoordinators(Coordinators):
             str(directory / name) for name in ("ca.crt", "member.crt", "member.key")
         )
         self.login = {}
+        self.token_file = directory / "tokens"
+        self.token_file.touch(0o600)
+        self.token_file.write_text(f"{TOKEN} submit,read,operate bank\n")
 
     def command(self, index: int, **changed: str) -> list[str]:
         tls = {"cert_file": self.cert, "key_file": self.key, "trusted_ca_file": self.ca}
@@ -88,6 +95,7 @@ class SecureCoordinators(Coordinators):
         return [
             *super().command(index, listen_client_urls=listen, **tls, **changed),
             "--client-cert-auth=true",
+            f"--coordinator-token-file={self.token_file}",
         ]
 
     async def wait_healthy(self, indices=None, timeout_s=HANG_S) -> None:
@@ -102,7 +110,7 @@ class SecureCoordinators(Coordinators):
 
 
 async def quorumlog(*words: str) -> str:
-    status, out, err = await run(QUORUMLOG, *words)
+    status, out, err = await run("env", f"{TOKEN_VARIABLE}={TOKEN}", QUORUMLOG, *words)
     assert status == 0, err
     return out
 
@@ -166,7 +174,8 @@ async def resume_and_audit(cluster: Coordinators, load: Load, banks: list[Bank])
 
 
 @pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "tls, authentication, ack policy"])
-async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, is_secure):
+async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, is_secure, monkeypatch):
+    monkeypatch.setenv(TOKEN_VARIABLE, TOKEN)
     chance, cluster = random.Random(1), await started(make_cluster(SecureCoordinators))
     flags = ["--endpoints", ",".join(cluster.endpoints)]
     if is_secure:

@@ -59,6 +59,7 @@ from quorumlog import (
     outbox,
     reservations,
 )
+from quorumlog.initiator import TOKEN_VARIABLE
 from tests.coordinator.bank import audit, ledger, transfers
 from tests.coordinator.bank.audit import Entry, Order, Report
 from tests.coordinator.bank.ledger import Effect
@@ -67,7 +68,7 @@ from tests.soak.bank_over_grpc import METHOD, Initiators
 from tests.soak.bank_service import ACCOUNTS, RESERVE, SQLITE, TRANSFER, create_tables, opener, sent
 from tests.soak.common import MB, Memory, parser_of, run, say
 from tests.support.cluster.cluster import ETCD_VARIABLE, ClusterError, LocalCluster, wait_until
-from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd
+from tests.support.cluster.coordinators import Coordinators, CoordinatorsOnEtcd, authorization
 from tests.support.cluster.faults import cut_off, kill, pause
 from tests.support.cluster.links import FAULT_INJECTION
 from tests.support.ports import free_port
@@ -111,7 +112,8 @@ class Bank:
         self._cluster = cluster
         self._log = directory / f"bank{number}.log"
         arguments = (kind, place, str(port), ",".join(cluster.urls), str(misbehaves_until))
-        self._command = [sys.executable, "-m", "tests.soak.bank_service", *arguments]
+        token = f"{TOKEN_VARIABLE}={os.environ.get(TOKEN_VARIABLE, '')}"  # `spawn` drops our variables
+        self._command = ["/usr/bin/env", token, sys.executable, "-m", "tests.soak.bank_service", *arguments]
         self._command += ["--grpc-port", str(grpc_port)] * serves_grpc
         self.start()
 
@@ -273,7 +275,7 @@ class Load:
 async def _post(gid: str, url: str, body: Any) -> None:
     """Ask for a transaction with a plain request. Raises RolledBack or OutcomeUnknown."""
     try:
-        async with aiohttp.request("POST", url, json=body) as response:
+        async with aiohttp.request("POST", url, json=body, headers=authorization()) as response:
             status, text = response.status, await response.text()
     except aiohttp.ClientError as error:
         raise OutcomeUnknown(gid, str(error)) from error
@@ -381,7 +383,9 @@ class Faults:
 async def exported(coordinator: str) -> dict[str, Report]:
     """Return all transactions that a node exports."""
     outcomes = {}
-    async with aiohttp.request("GET", f"{coordinator}/v1/export", read_bufsize=4 * MB) as response:
+    async with aiohttp.request(
+        "GET", f"{coordinator}/v1/export", read_bufsize=4 * MB, headers=authorization()
+    ) as response:
         response.raise_for_status()
         async for line in response.content:
             found = json.loads(line)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable
 from functools import partial
@@ -10,8 +11,15 @@ from typing import Any
 
 import aiohttp
 
+from quorumlog.initiator import TOKEN_VARIABLE
 from tests.support.cluster.cluster import HANG_S, ClusterError, LocalCluster, command_of, wait_until
 from tests.support.ports import free_port
+
+
+def authorization() -> dict[str, str]:
+    """Return the headers for a plain request, with the token that the library would send."""
+    token = os.environ.get(TOKEN_VARIABLE)
+    return {"Authorization": f"Bearer {token}"} if token else {}
 
 
 class Coordinators(LocalCluster):
@@ -30,7 +38,7 @@ class Coordinators(LocalCluster):
         """Return the number of unfinished transactions, as reported by the node that knows the most of
         them."""
         counts = []
-        async with aiohttp.ClientSession(raise_for_status=True) as session:
+        async with aiohttp.ClientSession(raise_for_status=True, headers=authorization()) as session:
             for url in self.urls:
                 async with session.get(f"{url}/v1/status") as response:
                     counts.append((await response.json())["unfinished"])
