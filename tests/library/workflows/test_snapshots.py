@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 
 import pytest
 from pydantic import BaseModel
@@ -18,12 +17,12 @@ class Seats:
     taken: set[str] = field(default_factory=set)
 
 
-APP = SimpleNamespace(halls={})
+HALL = Seats()
 
 
 @with_a_fault_anywhere
 async def test_it_changes_shared_state_and_gets_the_batch_that_was_cleared(world, diary) -> None:
-    APP.halls["main"] = Seats()
+    HALL.taken.clear()
 
     def take(request: dict) -> None:
         request["seats"].taken.update(request["batch"])
@@ -35,13 +34,13 @@ async def test_it_changes_shared_state_and_gets_the_batch_that_was_cleared(world
         batch = []
         for seat in ("7A", "7B"):
             batch.append(seat)
-            await run.step(take, {"seats": APP.halls["main"], "batch": batch}, undo=free)
+            await run.step(take, {"seats": HALL, "batch": batch}, undo=free)
             batch.clear()
-        await run.step(lambda: APP.halls["main"].taken.add("of another customer"))
+        await run.step(lambda: HALL.taken.add("of another customer"))
         raise Refused("no")
 
     await outcome(world, book)
-    assert APP.halls["main"].taken == {"of another customer"}
+    assert HALL.taken == {"of another customer"}
 
 
 @pytest.mark.parametrize("value", [{"id": 7}, [1, 2], Counter("aa"), {1}, deque([1]), bytearray(b"a")])
