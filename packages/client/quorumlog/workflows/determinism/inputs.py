@@ -268,7 +268,7 @@ class Description:
         cls: type = type(records[0])
         names, declared = [], field_names(cls)
         of_attrs = [each.name for each in getattr(cls, "__attrs_attrs__", ())]
-        for name in sorted(declared or of_attrs or getattr(records[0], "__dict__", ())):
+        for name in sorted(declared or of_attrs or [*getattr(records[0], "__dict__", ())]):
             field = tag(f"{path}.{name}")
             is_added = self._known_fields is not None and field not in self._known_fields
             if not (is_added and declared and all(has_default(each, name) for each in records)):
