@@ -66,7 +66,7 @@ groups:
         annotations: {summary: "Writes keep missing their acknowledgements. For each member's lag: quorumlog ack show"}
       - alert: AckPolicySuspended
         expr: max by (job) (quorumlog_ack_policy_suspended) == 1
-        annotations: {summary: "force-new-cluster has suspended the ack policy. To set it again: quorumlog doctor"}
+        annotations: {summary: "A recovery has suspended the ack policy. To set it again: quorumlog doctor"}
   - name: distributed transactions
     rules:
       - alert: TransactionsNeedAttention

@@ -444,17 +444,18 @@ class State(ABC):
         time_ms: int,
         *,
         has_footer: bool = False,
+        ack_policy: str | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Yield the state as it is now, in the format of kvstore.snapshots.backup, piece by piece.
 
         Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
         event loop between pieces, and close the generator: until then it pins LevelDB's tables.
 
-        `has_footer`: add etcd's footer.
+        `has_footer`: add etcd's footer. `ack_policy`: see `SnapshotSummary`.
         """
         awaited: list[ValueId] = []
         with _Reading(self) as view:
-            records = backup_records(view.keeping_stubs())
+            records = backup_records(view.keeping_stubs(), cluster_id, ack_policy)
             if self.format == FORMAT_WITH_VALUE_FILES:
                 form, records = self.format, share_values(view, records)
             else:

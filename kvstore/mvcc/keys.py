@@ -42,6 +42,9 @@ META_BASE = META + b"base"
 """In a restored cluster, this record names the backup that its log builds on
 (`kvstore.snapshots.restore.Base`), the same on every member. Without this record an empty state with a log
 from index 1 would look complete."""
+META_ACK_POLICY = META + b"ack-policy"
+"""Only in a backup: its cluster's id in hex, a space, and that cluster's ack policy as text. Releases up to
+0.12 restore it into the state, and copy it into later backups, where the id shows that it is stale."""
 META_ALARMS = META + b"alarms"
 META_AUTH = META + b"auth"
 META_LEASE_CLOCK = META + b"lease-clock"

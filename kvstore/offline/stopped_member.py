@@ -72,19 +72,19 @@ class StoppedMember:
             raise StorageError(f"there is no state in {found.path} that could be saved without the log")
         return index
 
-    def save(self, file: BinaryIO) -> None:
+    def save(self, file: BinaryIO, ack_policy: str | None = None) -> None:
         """Write a backup. Raises StateError, StorageError, OSError."""
         try:
-            asyncio.run(self._save(file))
+            asyncio.run(self._save(file, ack_policy))
         except ValueUnavailable as error:
             raise StorageError(f"the value of revision {error.value.revision} is damaged") from error
         except ApiError as error:
             raise StorageError(error.message.removeprefix("etcdserver: ")) from error
 
-    async def _save(self, file: BinaryIO) -> None:
+    async def _save(self, file: BinaryIO, ack_policy: str | None) -> None:
         cluster_id, node_id, _ = self._identity
         now_ms = int(time.time() * 1000)
-        async for piece in self.store.backup(cluster_id, node_id, now_ms):
+        async for piece in self.store.backup(cluster_id, node_id, now_ms, ack_policy=ack_policy):
             file.write(piece)
 
     def close(self) -> None:

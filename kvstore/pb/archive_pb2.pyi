@@ -52,32 +52,36 @@ class ArchiveMember(_message.Message):
     def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class ArchiveHeader(_message.Message):
-    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from")
+    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from", "ack_policy")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FROM_FIELD_NUMBER: _ClassVar[int]
+    ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
     version: int
     origin: ArchiveOrigin
     index: int
     time_ms: int
     revision: int
     restored_from: bytes
-    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ...) -> None: ...
+    ack_policy: str
+    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ..., ack_policy: _Optional[str] = ...) -> None: ...
 
 class ArchiveRecord(_message.Message):
-    __slots__ = ("commands", "index", "revision", "time_ms")
+    __slots__ = ("commands", "index", "revision", "time_ms", "ack_policy")
     COMMANDS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
     commands: _containers.RepeatedCompositeFieldContainer[ArchivedCommand]
     index: int
     revision: int
     time_ms: int
-    def __init__(self, commands: _Optional[_Iterable[_Union[ArchivedCommand, _Mapping]]] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+    ack_policy: str
+    def __init__(self, commands: _Optional[_Iterable[_Union[ArchivedCommand, _Mapping]]] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ..., time_ms: _Optional[int] = ..., ack_policy: _Optional[str] = ...) -> None: ...
 
 class ArchivedCommand(_message.Message):
     __slots__ = ("index", "term", "data")

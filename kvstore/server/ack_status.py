@@ -4,6 +4,7 @@ suspended it.
 A cluster that was made from a backup or from one surviving member begins without a policy. Its first members
 publish a `Recovery` that says so. That is shown while the policy is off, unless some member has published
 that an operator has dismissed it. Published records outlive their members, and no backup has them.
+A backup only names the policy, so that a restore knows whether there is anything to decide.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final
 from kvstore.pb.ack_pb2 import AckHealth, Recovery
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.context import ApiContext
-from raft import AckState
+from raft import AckPolicy, AckState
 
 ACK_POLICY: Final = "ack policy"
 """How each line about the policy in a member's status begins."""
@@ -57,9 +58,43 @@ def undismissed_recovery(published: Mapping[int, PublishRequest], own: Recovery 
 
 
 def suspended_policy(context: ApiContext) -> str:
-    """Return the policy that force-new-cluster has suspended, as flags of `quorumlog ack set`; or ""."""
+    """Return the policy that a recovery has suspended, as flags of `quorumlog ack set`; or ""."""
     recovery = pending_recovery(context)
     return "" if recovery is None else recovery.policy
+
+
+def policy_to_back_up(policy: AckPolicy, undismissed: Recovery | None) -> str | None:
+    """Return the `SnapshotSummary.ack_policy` of a cluster that has this policy, and this recovery."""
+    if policy.is_on or undismissed is None:
+        return policy_flags(policy)
+    return undismissed.policy or None
+
+
+def own_policy_to_back_up(context: ApiContext) -> str | None:
+    return policy_to_back_up(context.replica.acks.settings.policy, pending_recovery(context))
+
+
+def policy_flags(policy: AckPolicy) -> str:
+    """Return the flags of `quorumlog ack set` that give a new cluster this policy; empty if it is off."""
+    if not policy.is_on:
+        return ""
+    defaults = _flags(AckPolicy())
+    return " ".join(flag for flag in _flags(policy) if flag not in defaults)
+
+
+def _flags(policy: AckPolicy) -> list[str]:
+    required = policy.requirement
+    return [
+        f"--replicas {required.replicas}",
+        *(f"--require {rule}" for rule in required.rules),
+        f"--stage {required.stage.value}",
+        "--count-learners" if required.counts_learners else "--no-count-learners",
+        f"--wait-point {policy.wait_point.value}",
+        f"--wait-timeout {policy.wait_timeout_ms}ms",
+        f"--on-timeout {policy.on_timeout.value}",
+        "--wait-no-replica" if policy.wait_no_replica else "--no-wait-no-replica",
+        f"--recover-hold {policy.recover_hold_ms}ms",
+    ]
 
 
 def status_lines(context: ApiContext) -> Iterator[str]:
@@ -70,7 +105,7 @@ def status_lines(context: ApiContext) -> Iterator[str]:
     if reason := health(context).reason:
         yield f"{ACK_POLICY} unmet: {reason}"
     if suspended_policy(context):
-        yield f"{ACK_POLICY} suspended by force-new-cluster"
+        yield f"{ACK_POLICY} suspended by a recovery"
 
 
 def _published(context: ApiContext) -> Mapping[int, PublishRequest]:

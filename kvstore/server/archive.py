@@ -26,6 +26,7 @@ from kvstore.pb.archive_pb2 import (
     ArchiveRecord,
 )
 from kvstore.pb.auth_state_pb2 import AuthCommand
+from kvstore.server.ack_status import own_policy_to_back_up
 from kvstore.server.backups import BACKUPS_MAX, paced
 from kvstore.server.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.context import ApiContext
@@ -50,7 +51,11 @@ class ArchiveService:
         context = self._context
         context.admit(call, for_learners=True)
         await context.read_barrier(call)
-        record = ArchiveRecord(index=context.store.applied_index, revision=context.store.revision)
+        record = ArchiveRecord(
+            index=context.store.applied_index,
+            revision=context.store.revision,
+            ack_policy=own_policy_to_back_up(context),
+        )
         response = ArchiveLogResponse(origin=self._origin(), record=record)
         # Not `fill_header`: a poll is no reason for a backup to rest.
         response.header.member_id = context.replica.node_id
@@ -82,8 +87,13 @@ class ArchiveService:
         try:
             with closing(store.open_snapshot()) as source:
                 began_s, chunks = time.time(), _chunks(source, store.auth.token_key)
-                header = ArchiveHeader(origin=self._origin(), index=source.index, revision=store.revision)
-                header.restored_from = store.base
+                header = ArchiveHeader(
+                    origin=self._origin(),
+                    index=source.index,
+                    revision=store.revision,
+                    restored_from=store.base,
+                    ack_policy=own_policy_to_back_up(context),
+                )
                 yield ArchiveBaseResponse(header=header)
                 pieces = paced(chunks, lambda: self._bases, lambda: context.answers + store.applied_index)
                 async with aclosing(chunks), aclosing(pieces):

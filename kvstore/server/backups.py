@@ -17,6 +17,7 @@ from typing import Final
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError, Code
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb import backup_pb2, rpc_pb2
+from kvstore.server.ack_status import own_policy_to_back_up
 from kvstore.server.calls import Call, Reply, StreamMethod
 from kvstore.server.context import ApiContext
 from kvstore.slices import Idleness
@@ -97,7 +98,11 @@ class BackupService:
                     )
                 replica, now_ms = context.replica, int(time.time() * 1000)
                 backup = context.store.backup(
-                    replica.cluster_id, replica.node_id, now_ms, has_footer=has_footer
+                    replica.cluster_id,
+                    replica.node_id,
+                    now_ms,
+                    has_footer=has_footer,
+                    ack_policy=own_policy_to_back_up(context),
                 )
                 pieces = paced(backup, self._count_running, context.store.activity)
                 async with aclosing(backup), aclosing(pieces):

@@ -51,6 +51,7 @@ from kvstore.mvcc.keys import (
     INDEX_END,
     LATEST,
     LATEST_END,
+    META_ACK_POLICY,
     META_AUTH,
     META_LEASE,
     META_LEASE_CLOCK,
@@ -151,24 +152,30 @@ class SnapshotSummary(NamedTuple):
     """The file is a snapshot of etcd, which names no cluster, member or time: the header has 0 for them."""
     warnings: tuple[str, ...] = ()
     """What the operator should know about its conversion."""
+    ack_policy: str | None = None
+    """The cluster's ack policy, as flags of `quorumlog ack set`. Empty: it had none. None: not recorded."""
 
 
-def backup_records(view: SnapshotView) -> Iterator[tuple[bytes, bytes] | None]:
+def backup_records(
+    view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None
+) -> Iterator[tuple[bytes, bytes] | None]:
     """Yield the records of a state that belong in a backup, in key order; None at yield points.
 
     These are the keys and their history. Records about this member, its cluster, its log, or its pending work
     are left out. A large delete that has taken effect (kvstore.mvcc.deletes) appears as finished: its deleted
     records and its range tombstone are left out, and its unwritten key tombstones are added. Tombstones that
     a delete in progress has written ahead of its revision are left out, since the new cluster's log does not
-    contain that delete.
+    contain that delete. The `ack_policy` of the cluster is added, if it is known.
     """
     yield from view.items(b"", LATEST)
     yield from view.latest(LATEST, LATEST_END)
     bound = pack_revision(view.revision + 1, 0)
     for item in index_records(view):
         yield item if item is not None and item[0][-REVISION_BYTES:] < bound else None
+    if ack_policy is not None:
+        yield META_ACK_POLICY, f"{cluster_id:x} {ack_policy}".encode()
     for record, value in view.items(INDEX_END, EVENT):
-        is_left_out = is_own(record) or record.startswith(META_RANGE_TOMBSTONE)
+        is_left_out = is_own(record) or record == META_ACK_POLICY or record.startswith(META_RANGE_TOMBSTONE)
         for deleted in view.range_tombstones:
             names = leased_meta(deleted.lease_id)
             if deleted.lease_id and record.startswith(names):
@@ -310,7 +317,8 @@ class SnapshotReader:
         """Like `chunks`, but yield each in two parts: the latest versions that came with their events, and
         the other records, which are in order."""
         last = b""
-        count = shared_count = 0
+        count = state_count = 0
+        ack_policy = None
         while True:
             begin = self._begin = self._offset
             length, crc = _CHUNK.unpack(self._read(_CHUNK.size, "the head of a chunk"))
@@ -326,19 +334,28 @@ class SnapshotReader:
                 shared = unshare_values(records) if self.header.version > OLD_VERSION else []
             except ValueError as error:
                 raise SnapshotDamaged(begin, str(error)) from None
-            for key, _ in records:
+            count += len(records)
+            note = None
+            for key, value in records:
                 if key <= last:
                     raise SnapshotDamaged(begin, "the records are not in order")
                 if is_own(key):
                     raise SnapshotDamaged(begin, "it holds a record that no snapshot has")
+                if key == META_ACK_POLICY:
+                    note = key, value
                 last = key
-            count += len(records)
-            shared_count += len(shared)
+            if note is not None:
+                records.remove(note)
+                cluster, _, text = note[1].decode(errors="replace").partition(" ")
+                ack_policy = text if cluster == f"{self.header.cluster_id:x}" else None
+            state_count += len(records) + len(shared)
             yield shared, records
         if crc:
             raise SnapshotDamaged(begin, "the trailer is wrong")
         digest = self._read_trailer(begin, count)
-        self._summary = SnapshotSummary(self.header, count + shared_count, self._size_bytes, digest)
+        self._summary = SnapshotSummary(
+            self.header, state_count, self._size_bytes, digest, ack_policy=ack_policy
+        )
 
     def _read_trailer(self, begin: int, count: int) -> bytes:
         """Verify the rest of the file, and return the SHA-256 in its trailer."""

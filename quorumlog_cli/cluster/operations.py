@@ -125,20 +125,29 @@ def _plan(cluster: Cluster, size: int | None) -> None:
     check_ports(cluster.nodes)
 
 
-def restore(cluster: Cluster, output: Output, backup: str, size: int | None = None) -> None:
+def restore(
+    cluster: Cluster,
+    output: Output,
+    backup: str,
+    size: int | None = None,
+    *,
+    bump_revision: int | None = None,
+) -> None:
     """Start a new cluster that begins with the content of a backup."""
     from coordinator.storage.keys import FORMAT
     from quorumlog_cli.cluster.probe import may_have_key
     from quorumlog_cli.cluster.restore import restore_nodes
-    from quorumlog_server.backup.report import backup_recovery, reused_revisions
+    from quorumlog_server.backup.report import backup_recovery
 
     _plan(cluster, size)
-    summary = restore_nodes(cluster, backup, lambda warning: _say(output, f"warning: {warning}"))
+    summary, revision = restore_nodes(
+        cluster, backup, bump_revision, lambda warning: _say(output, f"warning: {warning}")
+    )
     cluster.save()
-    _say(output, f"restored {backup}: revision {summary.header.revision}")
+    _say(output, f"restored {backup}: revision {revision}")
     if not summary.is_from_etcd:
-        _say(output, backup_recovery(summary.header).report)
-    for warning in (*summary.warnings, reused_revisions(summary.header)):
+        _say(output, backup_recovery(summary).report)
+    for warning in summary.warnings:
         _say(output, f"warning: {warning}")
     start(cluster, output)
     if may_have_key(cluster.nodes[0], FORMAT):

@@ -19,17 +19,20 @@ from kvstore.storage.errors import StateError
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_server.backup.restore import restore
+from quorumlog_server.backup.restore import ClockUnusable, default_bump, restore
 from quorumlog_server.backup.space import space_warnings
 from quorumlog_server.ids import member_id
 from raft import InitialMember, StorageError
 
 
 def restore_nodes(
-    cluster: Cluster, backup: str, warn: Callable[[str], None] = lambda warning: None
-) -> SnapshotSummary:
-    """Give all nodes of a cluster that never ran the content of a backup. Return a summary of it.
-    `warn` is told beforehand if the disk may be too small.
+    cluster: Cluster,
+    backup: str,
+    bump_revision: int | None = None,
+    warn: Callable[[str], None] = lambda warning: None,
+) -> tuple[SnapshotSummary, int]:
+    """Give all nodes of a cluster that never ran the content of a backup. Return a summary of it, and the
+    new revision. `warn` is told beforehand if the disk may be too small.
 
     Raises ClusterError, and then has changed nothing."""
     for node in cluster.nodes:
@@ -46,19 +49,20 @@ def restore_nodes(
     shutil.rmtree(work, ignore_errors=True)  # left by a command that was killed
     try:
         with open(backup, "rb") as file:
+            bump = default_bump(file) if bump_revision is None else bump_revision
             for warning in space_warnings(file, str(work), SpaceLimits(reserve_bytes=0), copies=len(members)):
                 warn(warning)
             for node, member in zip(cluster.nodes, members, strict=True):
                 built = replace(node, home=work / node.name)
-                summary = restore(file, str(built.data_dir), member, members)
+                summary = restore(file, str(built.data_dir), member, members, bump_revision=bump)
         for node in cluster.nodes:
             (work / node.name).rename(node.home)
             moved.append(node.home)
-    except (SnapshotUnusable, StateError, StorageError, OSError) as error:
+    except (SnapshotUnusable, ClockUnusable, StateError, StorageError, OSError, ValueError) as error:
         for home in moved:
             shutil.rmtree(home, ignore_errors=True)
         reason = error.strerror if isinstance(error, OSError) else None
         raise ClusterError(f"nothing was restored: {reason or error}") from error
     finally:
         shutil.rmtree(work, ignore_errors=True)
-    return summary
+    return summary, summary.header.revision + bump

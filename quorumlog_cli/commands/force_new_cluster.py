@@ -57,8 +57,7 @@ def add_arguments(subparsers: Any) -> None:
         "--bump-revision",
         metavar="N",
         type=count,
-        help="raise the revision by N (default: by at least 1,000,000,000, and at least to the number of "
-        "microseconds since 2026)",
+        help="raise the revision by N (default: to the number of microseconds since 2026)",
     )
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
@@ -145,9 +144,10 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
 def _bump(revision: int, given: int | None) -> int:
     """Return by how much the revision is raised. Raises UsageError."""
     from kvstore.snapshots.restore import REVISION_MAX
-    from quorumlog_server.backup.report import safe_bump
+    from quorumlog_server.backup.report import BUMP_WITHOUT_CLOCK, safe_bump
 
-    bump = safe_bump(revision, time.time()) if given is None else given
+    now_s = time.time()
+    bump = (safe_bump(revision, now_s, now_s) or BUMP_WITHOUT_CLOCK) if given is None else given
     if revision + bump > REVISION_MAX:
         raise UsageError(
             f"--bump-revision: the revision would be {revision + bump}; the largest is {REVISION_MAX}"

@@ -56,7 +56,9 @@ to the old cluster. The directory must not exist yet, or must be empty.
 
 FILE is a backup, or a snapshot of etcd with its keys, revisions, history, leases, users and roles.
 
-Revisions continue from that of FILE, unless you give --bump-revision. The new cluster has no ack policy.
+The revision is raised beyond any that clients may have seen, so that fencing tokens keep growing and old
+watches end as compacted. All members need the same amount. So if there are several, the command writes
+nothing until you give --bump-revision, and prints the number to use. The new cluster has no ack policy.
 
 For a cluster on this machine, `quorumlog cluster restore FILE` does all of it.
 """
@@ -64,7 +66,8 @@ _RESTORE_EXAMPLES = """\
 example:
   quorumlog snapshot restore backup.snap --name n1 --data-dir n1.data \\
     --initial-advertise-peer-urls http://127.0.0.1:2380 \\
-    --initial-cluster n1=http://127.0.0.1:2380,n2=http://127.0.0.1:2390,n3=http://127.0.0.1:2400
+    --initial-cluster n1=http://127.0.0.1:2380,n2=http://127.0.0.1:2390,n3=http://127.0.0.1:2400 \\
+    --bump-revision N       # without it, the command prints N
   quorumlog serve --name n1 --data-dir n1.data --listen-peer-urls http://127.0.0.1:2380 ...
 """
 
@@ -156,16 +159,15 @@ def _add_restore(commands: Any) -> None:
         "--bump-revision",
         metavar="N",
         type=count,
-        default=0,
-        help="raise the revision by N, beyond any that clients of the old cluster may have seen. Their "
-        "watches then end as compacted, and fencing tokens keep growing. Use the "
-        "same N for all members (default: 0)",
+        help="raise the revision by N. Use the same N for all members, and a new one for each restore. 0 "
+        "keeps the revisions, for a planned move (default for a single member: to the number of "
+        "microseconds since 2026)",
     )
     restore.add_argument(
         "--mark-compacted",
         action="store_true",
-        help="with --bump-revision: also discard the history before the new revision, as etcdutl does. Give "
-        "it to all members or to none",
+        help="discard the history before the new revision, as etcdutl does. Give it to "
+        "all members or to none",
     )
     restore.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
     restore.set_defaults(run=run_restore, command="snapshot restore")
@@ -248,7 +250,7 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
                 args.data_dir, f"{name}.", directory, has_log=not args.without_log, salvages=args.salvage
             )
             with held as stopped:
-                stopped.member.save(part.file)
+                stopped.member.save(part.file, stopped.ack_policy())
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except (StorageError, StateError) as error:
@@ -441,6 +443,7 @@ def run_status(args: argparse.Namespace) -> Exit:
                 ("member id", f"{header.member_id:x}"),
                 ("time", time_text(header.time_ms)),
                 ("version", str(header.version)),
+                ("ack policy", "not recorded" if summary.ack_policy is None else summary.ack_policy or "off"),
             ]
         rows.append(("format", _format_name(summary)))
         if output.is_table:
@@ -467,7 +470,7 @@ def _summary_json(summary: SnapshotSummary, keys: int | None) -> dict[str, Any]:
     }
     if not summary.is_from_etcd:
         fields |= {"cluster_id": header.cluster_id, "member_id": header.member_id, "time_ms": header.time_ms}
-        fields["version"] = header.version
+        fields |= {"version": header.version, "ack_policy": summary.ack_policy}
     return {name: value for name, value in fields.items() if value is not None}
 
 
@@ -484,19 +487,20 @@ def _warn(args: argparse.Namespace, warnings: Iterable[str]) -> None:
 
 
 def run_restore(args: argparse.Namespace) -> Exit:
-    if args.mark_compacted and not args.bump_revision:
+    if args.mark_compacted and args.bump_revision == 0:
         raise UsageError("--mark-compacted needs --bump-revision N, with N above 0")
     config = _settings(args)
     from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.storage.errors import StateError
-    from quorumlog_server.backup.report import backup_recovery, reused_revisions, safe_bump
-    from quorumlog_server.backup.restore import check_is_new, restore
+    from quorumlog_server.backup.report import backup_recovery
+    from quorumlog_server.backup.restore import ClockUnusable, check_is_new, restore
     from raft import StorageError
 
     command = f"quorumlog {args.command}"
     with open_backup(args.file) as file:
         try:
             check_is_new(config.data_dir)
+            bump = _bump(args, config, file)
             _warn_of_space(args, config, file)
             with Progress() as progress:
                 summary = restore(
@@ -504,14 +508,14 @@ def run_restore(args: argparse.Namespace) -> Exit:
                     config.data_dir,
                     config.node_id,
                     config.members,
-                    bump_revision=args.bump_revision,
+                    bump_revision=bump,
                     mark_compacted=args.mark_compacted,
                     skip_hash_check=args.skip_hash_check,
                     on_progress=progress.bar,
                 )
         except SnapshotUnusable as error:
             raise UsageError(f"{args.file} is not a usable snapshot: {error}") from None
-        except FileExistsError as error:
+        except (FileExistsError, ClockUnusable) as error:
             raise UsageError(str(error)) from None
         except ValueError as error:
             raise UsageError(f"--bump-revision: {error}") from None
@@ -521,7 +525,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
         except (StateError, StorageError) as error:
             complain(command, f"{config.data_dir} was not created: {error}")
             return Exit.AFTERWARDS
-    revision = summary.header.revision + args.bump_revision
+    revision = summary.header.revision + bump
     text = f"{config.data_dir}: member {config.name} of a new cluster, revision {revision}, "
     text += f"{summary.records} records; restore all its members from the same file, and start each with "
     text += "`quorumlog serve` and the same flags"
@@ -529,16 +533,29 @@ def run_restore(args: argparse.Namespace) -> Exit:
     def show(output: Output) -> None:
         output.line(text)
         if not summary.is_from_etcd:
-            output.line(backup_recovery(summary.header).report)
+            output.line(backup_recovery(summary).report)
 
     status = print_locally(args, show, default_output="simple")
     if len(config.members) > 1:
         complain(command, _same_members_advice(config))
     _warn(args, summary.warnings)
-    if not args.bump_revision:
-        advice = f"restore all members with --bump-revision {safe_bump(revision, time.time())}"
-        _warn(args, [f"{reused_revisions(summary.header)}. To prevent that, {advice}"])
     return status
+
+
+def _bump(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> int:
+    """Return by how much the revision is raised. Raises UsageError, and what `default_bump` raises."""
+    from quorumlog_server.backup.restore import default_bump
+
+    if args.bump_revision is not None:
+        return int(args.bump_revision)
+    bump = default_bump(file)
+    if len(config.members) > 1:
+        raise UsageError(
+            f"nothing was restored: all {len(config.members)} members must raise the revision by the same "
+            f"amount. Add --bump-revision {bump} to this command, and the same number on the other hosts. "
+            "For a planned move, in which nobody has written since the snapshot, 0 keeps the revisions"
+        )
+    return bump
 
 
 def _same_members_advice(config: NewMember) -> str:

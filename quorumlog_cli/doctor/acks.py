@@ -46,7 +46,7 @@ def _recovered(recovery: Recovery) -> Finding:
         )
     return Finding(
         "",
-        f"force-new-cluster has made this cluster, and {recovery.report}",
-        f"Add members with their labels, and then run `quorumlog ack set {recovery.policy}`. {dismiss}",
+        f"a recovery has made this cluster, and {recovery.report}",
+        f"Once all members have their labels, run `quorumlog ack set {recovery.policy}`. {dismiss}",
         Section.WAY_BACK,
     )

@@ -24,7 +24,6 @@ import shutil
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.server.ack_status import undismissed_recovery
 from kvstore.snapshots.backup import SnapshotSummary
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_server.backup.report import Survivor
@@ -32,7 +31,6 @@ from quorumlog_server.backup.restore import LOST_AND_FOUND, NEW_NAMES, build, gi
 from quorumlog_server.backup.space import space_warnings
 from quorumlog_server.backup.stopped_member import Stopped
 from quorumlog_server.files.interrupted import IDENTITY, KEPT_PREFIX, NEW
-from quorumlog_server.files.restored_note import read_recovery
 from quorumlog_server.ids import NO_TOKEN, member_id
 from raft import InitialMember, StorageError, sync_path
 from raft.internal import logged_members, logged_membership
@@ -62,7 +60,7 @@ def survivor_of(stopped: Stopped) -> Survivor:
     """Return what the member knows of its old cluster. Raises StorageError."""
     directory, published = stopped.found.directory, stopped.member.store.published_members()
     assert directory is not None
-    earlier = undismissed_recovery(published, read_recovery(directory.path))
+    earlier = stopped.undismissed_recovery()
     return Survivor(
         directory.identity.node_id,
         logged_membership(stopped.found),

@@ -11,48 +11,30 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvstore.pb.ack_pb2 import Recovery
-from kvstore.snapshots.backup import SnapshotHeader
-from raft import AckPolicy, Membership, NodeId, OnTimeout
+from kvstore.server.ack_status import policy_flags
+from kvstore.snapshots.backup import SnapshotSummary
+from raft import Membership, NodeId, OnTimeout
 from raft.internal import unsatisfiable_reasons
 
-BUMP_MIN: Final = 1_000_000_000
 _YEAR_2026_S: Final = 1_767_225_600
 _CLOCK_REVISION_MAX: Final = 2**52
-"""Even with a clock that is centuries ahead, revisions stay exact as floating-point numbers."""
+"""Reached in 2168. Revisions stay exact as floating-point numbers."""
+BUMP_WITHOUT_CLOCK: Final = 2**30
+"""What force-new-cluster adds if `safe_bump` has no answer. It must not fail in the middle of a failover."""
 
 
-def safe_bump(revision: int, unix_s: float) -> int:
-    """Return by how much to raise `revision`, to get beyond any that the old cluster can have reached.
+def safe_bump(revision: int, saved_s: float, now_s: float) -> int | None:
+    """Return by how much to raise `revision`, to get beyond any that was made since it was saved. Return None
+    if the clock cannot tell: it is out of range, or not past `saved_s`.
 
-    The result is at least BUMP_MIN, and leads at least to the number of microseconds since 2026. No cluster
-    writes that fast, so this also passes a cluster that was recovered from the same data earlier, unless
-    `revision` is so high that BUMP_MIN decides.
+    The new revision is the number of microseconds since 2026. No cluster writes that fast, so this passes the
+    old cluster, and all that were recovered earlier, from whichever backup. A fixed margin would put a
+    cluster ahead of the clock, where the next recovery does not pass it. Data that was ahead when it was
+    saved keeps its lead, and so does data without a time (0).
     """
-    by_clock = min(int(unix_s - _YEAR_2026_S) * 1_000_000, _CLOCK_REVISION_MAX)
-    return max(BUMP_MIN, by_clock - revision)
-
-
-def policy_flags(policy: AckPolicy) -> str:
-    """Return the flags of `quorumlog ack set` that give a new cluster this policy; empty if it is off."""
-    if not policy.is_on:
-        return ""
-    defaults = _flags(AckPolicy())
-    return " ".join(flag for flag in _flags(policy) if flag not in defaults)
-
-
-def _flags(policy: AckPolicy) -> list[str]:
-    required = policy.requirement
-    return [
-        f"--replicas {required.replicas}",
-        *(f"--require {rule}" for rule in required.rules),
-        f"--stage {required.stage.value}",
-        "--count-learners" if required.counts_learners else "--no-count-learners",
-        f"--wait-point {policy.wait_point.value}",
-        f"--wait-timeout {policy.wait_timeout_ms}ms",
-        f"--on-timeout {policy.on_timeout.value}",
-        "--wait-no-replica" if policy.wait_no_replica else "--no-wait-no-replica",
-        f"--recover-hold {policy.recover_hold_ms}ms",
-    ]
+    saved, now = (int((unix_s - _YEAR_2026_S) * 1_000_000) for unix_s in (saved_s, now_s))
+    bump = now - min(revision, max(saved, 0))
+    return bump if bump > 0 and saved <= now <= _CLOCK_REVISION_MAX else None
 
 
 class Survivor(NamedTuple):
@@ -125,18 +107,19 @@ class Survivor(NamedTuple):
         return self.names.get(node_id) or f"{node_id:x}"
 
 
-def backup_recovery(header: SnapshotHeader) -> Recovery:
+def backup_recovery(summary: SnapshotSummary) -> Recovery:
+    """Return what a restore of one of our backups tells the operator."""
+    header, policy = summary.header, summary.ack_policy
+    if policy is None:
+        text = "the ack policy is off, and the backup does not say whether there was one"
+    elif policy:
+        text = f"the ack policy is suspended: it was `{policy}`"
+    else:
+        text = "the ack policy was off, and stays off"
     return Recovery(
-        report="the ack policy is off, since a backup does not include it. Writes that were acknowledged "
-        f"after the backup (revision {header.revision}, {time_text(header.time_ms)}) are missing"
-    )
-
-
-def reused_revisions(header: SnapshotHeader) -> str:
-    """Return the warning for a restore that does not raise the revision."""
-    return (
-        f"revisions continue from {header.revision}. If the old cluster got further, fencing tokens repeat, "
-        "and its clients' watches miss changes"
+        policy=policy,
+        report=f"{text}. Writes that were acknowledged after the backup (revision {header.revision}, "
+        f"{time_text(header.time_ms)}) are missing",
     )
 
 

@@ -11,21 +11,24 @@ holds anything is never touched.
 Members of a restored cluster do not learn the content of the backup from each other. Each must begin with
 the same state, or they would differ forever without noticing. So the state that they begin with is part of
 the cluster id (`quorumlog_server.ids`), and members refuse a peer with another one: one restored from another
-file, one that was not restored, and members of the old cluster, whatever their flags.
+file, one that was not restored, and members of the old cluster, whatever their flags. The
+amount by which the revision is raised is part of that state, so all members need the same (ADR 0022).
 """
 
 from __future__ import annotations
 
 import os
 import tempfile
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import BinaryIO, Final
 
-from kvstore.snapshots.backup import SnapshotSummary
+from kvstore.snapshots.backup import SnapshotReader, SnapshotSummary
+from kvstore.snapshots.formats import is_from_etcd
 from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.snapshots.restore import Base, restore_state
-from quorumlog_server.backup.report import Survivor, backup_recovery
+from quorumlog_server.backup.report import Survivor, backup_recovery, safe_bump, time_text
 from quorumlog_server.files.etcd_data import has_etcd_data
 from quorumlog_server.files.restored_note import RESTORED_NAME, write_note
 from quorumlog_server.ids import cluster_id
@@ -56,13 +59,39 @@ def check_is_new(data_dir: str) -> None:
                 )
 
 
+class ClockUnusable(Exception):
+    """The clock cannot give a safe revision. The message says why, and what to do."""
+
+
+def default_bump(file: BinaryIO) -> int:
+    """Return the `safe_bump` for a backup, or a snapshot of etcd, and rewind it. Raises ClockUnusable,
+    SnapshotUnusable, OSError."""
+    revision, saved_ms, now_s = 0, 0, time.time()
+    if not is_from_etcd(file):  # that has no time, so its revision makes no difference
+        reader = SnapshotReader(file, os.fstat(file.fileno()).st_size)
+        reader.check_end()
+        revision, saved_ms = reader.header.revision, reader.header.time_ms
+        file.seek(0)
+    if bump := safe_bump(revision, saved_ms / 1000, now_s):
+        return bump
+    text = f"the new revision comes from the clock, which shows {time_text(int(now_s * 1000))}"
+    if bump := safe_bump(revision, 0, now_s):
+        raise ClockUnusable(
+            f"{text}, but the backup is from {time_text(saved_ms)}. Set the clock. If it is right, give "
+            f"--bump-revision {bump} for every member"
+        )
+    raise ClockUnusable(
+        f"{text}. Set the clock, or give --bump-revision N, to pass every revision that clients have seen"
+    )
+
+
 def restore(
     file: BinaryIO,
     data_dir: str,
     node_id: NodeId,
     members: Mapping[NodeId, InitialMember],
     *,
-    bump_revision: int = 0,
+    bump_revision: int,
     mark_compacted: bool = False,
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
@@ -166,9 +195,9 @@ def build(
         header = summary.header
         origin = "etcd" if summary.is_from_etcd else f"{header.cluster_id:x}"
         more: dict[str, object] = {"from_cluster": origin, "revision": header.revision}
-        recovery = backup_recovery(header) if survivor is None else survivor.recovery()
-        may_have_had_policy = not summary.is_from_etcd if survivor is None else bool(recovery.policy)
-        if may_have_had_policy:  # otherwise an operator has nothing to decide
+        recovery = backup_recovery(summary) if survivor is None else survivor.recovery()
+        is_unknown = survivor is None and summary.ack_policy is None and not summary.is_from_etcd
+        if recovery.policy or is_unknown:  # otherwise an operator has nothing to decide
             more["recovery"] = {"policy": recovery.policy, "report": recovery.report}
         write_note(work, base, more)
     finally:

@@ -10,9 +10,12 @@ from typing import NamedTuple
 
 from kvstore.offline.reading import is_only_voter
 from kvstore.offline.stopped_member import StoppedMember
+from kvstore.pb.ack_pb2 import Recovery
+from kvstore.server.ack_status import policy_to_back_up, undismissed_recovery
 from quorumlog_server.files.interrupted import interruption
-from quorumlog_server.files.restored_note import read_base
+from quorumlog_server.files.restored_note import read_base, read_recovery
 from raft import DataDirectory, DataDirectoryLocked, Inspection, StorageError, inspect_directory
+from raft.internal import logged_membership
 
 
 class Stopped(NamedTuple):
@@ -20,6 +23,16 @@ class Stopped(NamedTuple):
     found: Inspection
     work: str
     """A temporary directory, removed at the end."""
+
+    def undismissed_recovery(self) -> Recovery | None:
+        """Return the recovery that made its cluster, unless that was dismissed. Raises StorageError."""
+        return undismissed_recovery(self.member.store.published_members(), read_recovery(self.found.path))
+
+    def ack_policy(self) -> str | None:
+        """Return the ack policy for its backup. A log that has lost data cannot tell. Raises StorageError."""
+        if self.member.replayed.has_lost_data:
+            return None
+        return policy_to_back_up(logged_membership(self.found).ack.policy, self.undismissed_recovery())
 
 
 @contextmanager

@@ -32,7 +32,7 @@ def ack_metrics(context: ApiContext) -> Iterator[Metric]:
     yield gauge(_PREFIX + "policy_enabled", "Whether an ack policy is on.", stats.status is not None)
     yield gauge(
         _PREFIX + "policy_suspended",
-        "Whether force-new-cluster has suspended the ack policy, and no operator has decided on it since.",
+        "Whether a recovery has suspended the ack policy, and no operator has decided on it since.",
         bool(ack_status.suspended_policy(context)),
     )
     if stats.status is not None:

@@ -156,7 +156,7 @@ async def test_a_backup_moves(pythons: tuple[str, str], tmp_path: Path) -> None:
             f"--initial-advertise-peer-urls={member.peer_url}",
             f"--initial-cluster-token={members.token}",
         )
-        await command(other, "-m", "quorumlog", "snapshot", "restore", backup, *options)
+        await command(other, "-m", "quorumlog", "snapshot", "restore", backup, *options, "--bump-revision=0")
         await members.start_on(other)
         await data.verify(members)
 

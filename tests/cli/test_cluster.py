@@ -220,7 +220,8 @@ def test_restored_nodes_are_those_that_start(tmp_path: Path) -> None:
     backup = str(snapshot_file(tmp_path))
     cluster = replace(cluster_of(1, 2, 3), directory=tmp_path / "cluster")
     (cluster.restoring / "n1").mkdir(parents=True)  # a restore was killed
-    assert restore_nodes(cluster, backup).header.revision == 4
+    summary, revision = restore_nodes(cluster, backup)
+    assert summary.header.revision == 4 and revision > 10**12
     assert sorted(path.name for path in cluster.directory.iterdir()) == ["n1", "n2", "n3"]
     parser = argparse.ArgumentParser()
     add_options(parser)

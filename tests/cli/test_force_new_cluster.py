@@ -17,7 +17,7 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.main import main
 from quorumlog_server.backup import new_cluster, space
-from quorumlog_server.backup.report import BUMP_MIN
+from quorumlog_server.backup.report import BUMP_WITHOUT_CLOCK
 from quorumlog_server.backup.stopped_member import stopped_member
 from quorumlog_server.files.interrupted import unfinished
 from quorumlog_server.files.restored_note import read_recovery
@@ -75,7 +75,7 @@ def is_new(data_dir: Path) -> bool:
     assert [member.name for member in directory.members.values()] == ["n1"]
     assert not directory.incarnations and not directory.starts.own and not (data_dir / "log").exists()
     with stopped_member(str(data_dir), "look-", str(data_dir.parent)) as stopped:
-        assert stopped.member.store.revision >= PUTS + 1 + BUMP_MIN
+        assert stopped.member.store.revision >= PUTS + 1 + BUMP_WITHOUT_CLOCK
         assert stopped.member.store.get_nowait(b"k%d" % PUTS) is not None
     return True
 
@@ -157,7 +157,7 @@ def test_a_log_on_a_disk_of_its_own_cannot_be_moved(data_dir: Path, monkeypatch:
         stopped_member(str(data_dir), new_cluster.WORK_PREFIX, str(data_dir)) as stopped,
         pytest.raises(StorageError, match="log is a mount point"),
     ):
-        new_cluster.prepare(stopped, BUMP_MIN)
+        new_cluster.prepare(stopped, BUMP_WITHOUT_CLOCK)
     assert files(data_dir).keys() == before.keys()
 
 
@@ -237,7 +237,7 @@ def is_killed(path: Path, step: int, monkeypatch: pytest.MonkeyPatch) -> bool:
     ):
         patch.setattr(os, "rename", until_killed)
         try:
-            kept, _ = new_cluster.prepare(stopped, BUMP_MIN)
+            kept, _ = new_cluster.prepare(stopped, BUMP_WITHOUT_CLOCK)
             new_cluster.finish(str(path), kept)
         except Killed:
             return True
@@ -272,11 +272,9 @@ def test_the_bump_can_be_chosen(data_dir: Path) -> None:
     assert f"at revision {PUTS + 1001}\n" in force(data_dir, "--yes", "--bump-revision", "1000").text
 
 
-@pytest.mark.parametrize("flags", [(), ("--bump-revision", "1000")])
-def test_a_restore_says_what_it_has_lost(data_dir: Path, flags: tuple[str, ...]) -> None:
+def test_a_backup_of_a_stopped_member_knows_that_there_was_no_policy(data_dir: Path) -> None:
     backup, restored = (str(data_dir.with_name(name)) for name in ("n1.snap", "restored"))
     assert quorumlog("snapshot", "save", backup, "--data-dir", str(data_dir)).status == 0
-    outcome = quorumlog("snapshot", "restore", backup, "--data-dir", restored, *flags)
-    report = read_recovery(restored).report
-    assert report in outcome.text and "ack policy is off" in report and "are missing" in report
-    assert ("fencing tokens repeat" in outcome.stderr) is not bool(flags)
+    outcome = quorumlog("snapshot", "restore", backup, "--data-dir", restored)
+    assert "ack policy was off" in outcome.text and "are missing" in outcome.text
+    assert read_recovery(restored) is None

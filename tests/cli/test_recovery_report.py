@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
-from quorumlog_server.backup.report import BUMP_MIN, Survivor, safe_bump
+from quorumlog_server.backup.report import Survivor, safe_bump
 from raft import AckPolicy, AckRequirement, AckSettings, LabelRule, Membership, OnTimeout
 
 NOW_S = 1_800_000_000
@@ -47,11 +49,25 @@ def test_the_policy_is_reported_as_the_flags_that_set_it():
     assert last_of("aab", policy).recovery().policy == flags
 
 
-def test_a_second_recovery_from_the_same_data_passes_the_first():
-    assert safe_bump(20, NOW_S + 60) > safe_bump(20, NOW_S) + 60 * 100_000
+def restored(revision, saved_s, now_s):
+    return revision + safe_bump(revision, saved_s, now_s)
 
 
-@pytest.mark.parametrize("unix_s", [0, NOW_S, 1e12])
-@pytest.mark.parametrize("revision", [1, 10**15])
-def test_the_margin_holds_with_any_clock(revision, unix_s):
-    assert revision + BUMP_MIN <= revision + safe_bump(revision, unix_s) < 2**53
+@pytest.mark.parametrize("revision", [20, 10**15])
+@pytest.mark.parametrize("saved_s", [0, NOW_S - 0.001])
+def test_a_second_restore_of_a_file_passes_all_writes_since_the_first(revision, saved_s):
+    first = restored(revision, saved_s, NOW_S)
+    assert first + 50_000 < restored(revision, saved_s, NOW_S + 0.5) < 2**53
+
+
+def test_restores_of_different_backups_pass_each_other_within_seconds():
+    old = 20, NOW_S - 86_400
+    first = restored(*old, NOW_S)
+    newer = first + 1000, NOW_S + 1
+    revisions = [restored(*backup, NOW_S + 2 + n) for n, backup in enumerate([newer, newer, old, newer])]
+    assert all(before + 100_000 < after for before, after in pairwise([newer[0], *revisions]))
+
+
+@pytest.mark.parametrize(("saved_s", "now_s"), [(0, 86_400), (NOW_S, NOW_S - 1), (NOW_S, 1e12)])
+def test_a_clock_that_is_visibly_wrong_gives_no_bump(saved_s, now_s):
+    assert safe_bump(20, saved_s, now_s) is None

@@ -40,7 +40,7 @@ def test_status_and_restore() -> None:
 def test_mark_compacted_goes_with_a_bump() -> None:
     Path("etcd.db").write_bytes(sample())
     restore = ("snapshot", "restore", "etcd.db", "--data-dir", "new", "--mark-compacted")
-    assert_one_line(quorumlog(*restore), 2, "needs --bump-revision")
+    assert_one_line(quorumlog(*restore, "--bump-revision=0"), 2, "needs --bump-revision")
     assert quorumlog(*restore, "--bump-revision", "5").status == 0
     with closing(Store("new/state", base=read_base("new"))) as store:
         assert (store.is_lost, store.revision, store.compact_revision) == (False, 45, 45)

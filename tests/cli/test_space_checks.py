@@ -55,7 +55,7 @@ def test_the_restore_of_a_local_cluster_warns_and_continues(backup, tmp_path, mo
     for name in ("check_ports", "start"):
         monkeypatch.setattr(operations, name, lambda *_: None)
     monkeypatch.setattr(probe, "may_have_key", lambda *_: False)
-    assert main(["cluster", "restore", str(backup)]) == 0
+    assert main(["cluster", "restore", "--bump-revision", "0", str(backup)]) == 0
     warning, restored, *_ = capsys.readouterr().out.splitlines()
     assert warning.endswith("at least 1.0 MB for each of 3 members. The disk has 2.0 MB free")
     assert restored.endswith("revision 11")

@@ -94,7 +94,7 @@ class Nodes(LocalCluster):
         await quorumlog(
             *("snapshot", "restore", str(backup), "--data-dir", str(member.data_dir)),
             *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
-            *("--initial-cluster-token", self.token),
+            *("--initial-cluster-token", self.token, "--bump-revision", "0"),
         )
 
     async def shut_down(self) -> None:

@@ -252,7 +252,7 @@ async def recovery(engine: Engine) -> None:
 
     await cluster.scale(0)
     cluster.delete_claims(0, 1, 2)
-    await recover(cluster, f"snapshot restore /var/lib/backups/{backup} --bump-revision 1000000000", b"saved")
+    await recover(cluster, f"snapshot restore /var/lib/backups/{backup}", b"saved")
     await cluster.scale(0)
 
 

@@ -92,7 +92,7 @@ async def test_a_new_cluster_out_of_a_backup(make_cluster: MakeCluster, tmp_path
 
     new = make_cluster(token="another")
     for index in range(3):
-        await restore(new, index, file)
+        await restore(new, index, file, "--bump-revision=0")
     await started(new)
     assert await hashes(new, revision) == await hashes(old, revision)
     assert len(await hashes(new, revision)) == 1
@@ -146,8 +146,8 @@ async def test_members_restored_from_different_files_refuse_each_other(
     later = tmp_path / "later.snap"
     await snapshot("save", later, "--endpoints", old.endpoints[0])
     new = make_cluster()
-    await restore(new, 0, file)
-    await restore(new, 1, later)
+    await restore(new, 0, file, "--bump-revision=99")
+    await restore(new, 1, later, "--bump-revision=99")
     new.start()  # the third one starts empty, with the same flags
 
     async def refused() -> bool:
@@ -158,8 +158,8 @@ async def test_members_restored_from_different_files_refuse_each_other(
     new.kill(1, 2)
     new.wipe(1)
     new.wipe(2)
-    await restore(new, 1, file)
-    await restore(new, 2, file)
+    await restore(new, 1, file, "--bump-revision=99")
+    await restore(new, 2, file, "--bump-revision=99")
     new.start(1, 2)
     await new.wait_healthy()
 

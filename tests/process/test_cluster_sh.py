@@ -132,7 +132,7 @@ def test_a_cluster_begins_again_with_its_backup(script: Script, tmp_path: Path) 
     assert script.ok("ctl", "get", "a") == "a\nafter\n"
 
     script.ok("wipe")
-    printed = script.ok("restore", backup)
+    printed = script.ok("restore", backup, "--bump-revision=0")
     assert printed.startswith(f"restored {backup}: revision 3\n")
     table, _, hint = printed.partition("Its distributed transactions wait for ")
     assert sorted(row["ROLE"] for row in table_of(table).values()) == ["follower", "follower", "leader"]

@@ -353,7 +353,7 @@ async def test_a_restored_cluster_grows(make_cluster: MakeCluster, tmp_path: Pat
             "--initial-advertise-peer-urls",
         )
         words = [word for flag in wanted for word in (flag, flags[flags.index(flag) + 1])]
-        status, _, err = await run(QUORUMLOG, "snapshot", "restore", str(file), *words)
+        status, _, err = await run(QUORUMLOG, "snapshot", "restore", str(file), *words, "--bump-revision=0")
         assert status == 0, err
     await started(cluster)
     new = await add(cluster)

@@ -107,7 +107,9 @@ async def test_an_empty_store_and_a_members_database(make_cluster: MakeCluster) 
     async with client_of(etcd) as client:
         assert (await client.put("k", "v")).header.revision == 2
     await etcd.stop(0)
-    await restore(again, etcd.members[0].data_dir / "member/snap/db", "--skip-hash-check")
+    await restore(
+        again, etcd.members[0].data_dir / "member/snap/db", "--skip-hash-check", "--bump-revision=0"
+    )
     async with client_of(again) as client:
         assert (await client.get("k")).mod_revision == 2
 

@@ -279,7 +279,7 @@ async def test_a_restored_member_that_lost_its_state_comes_back(
     old.kill(0, 1, 2)
     cluster = make_cluster(token="another", extra_args=SMALL_LOG)
     for index in range(3):
-        await restore(cluster, index, file)
+        await restore(cluster, index, file, "--bump-revision=0")
     await started(cluster)
     filler.cluster = cluster
     await filler.write(3)

@@ -66,7 +66,7 @@ def test_a_wheel_serves(tmp_path: Path, environment: Path) -> None:
         assert run(program, "cluster", "stop", **there) == "stopped\n"
     finally:
         run(program, "cluster", "wipe", **there)
-    assert "revision 2" in run(program, "snapshot", "restore", "backup.snap", **there)
+    assert "revision 2" in run(program, "snapshot", "restore", "backup.snap", "--bump-revision=0", **there)
     assert run(program, "manual", **there) == quorumlog("manual").text
     pages = "docs/operations/members.md", "docs/examples/job_queue.py", "examples/saga/order.py"
     for path in *pages, "examples/node/bank.mjs", "proto/coordinator/pb/dtm.proto":

@@ -65,7 +65,7 @@ PLANTED_BUGS = {
         "kvstore.mvcc.history.gap_end", lambda *_: 0, "fail", "lost_site", "a watcher has other keys"
     ),
     "a recovery keeps the revision": PlantedBug(
-        "quorumlog_server.backup.report.safe_bump", lambda *_: 0, "degrade", "lost_site", "token has fallen"
+        "quorumlog_server.backup.report.safe_bump", lambda *_: 1, "degrade", "lost_site", "token has fallen"
     ),
     "expiry waits for the policy": PlantedBug(
         _EXPIRY + "propose_own", _waits, "fail", "outage", "expired late"

@@ -67,7 +67,9 @@ async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, A
         expected, snapshot = await hash_of(etcd), await save(etcd)
     etcd.remove_data()
     data, backup, exported = (directory / name for name in ("data", "backup.snap", "exported.db"))
-    restore_mb, figures["restore"] = await measured("restore", snapshot, "--data-dir", data)
+    restore_mb, figures["restore"] = await measured(
+        "restore", snapshot, "--data-dir", data, "--bump-revision=0"
+    )
     await measured("save", backup, "--data-dir", data)
     export_mb, figures["export"] = await measured("export", backup, exported)
     for name, file in (("etcds_snapshot", snapshot), ("our_backup", backup), ("the_export", exported)):

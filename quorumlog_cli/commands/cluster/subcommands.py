@@ -18,6 +18,7 @@ from quorumlog_cli.cluster.numbering import SIZE_MAX
 from quorumlog_cli.cluster.record import Cluster, load, locked, name_of
 from quorumlog_cli.cluster.settings import Settings, settings_of
 from quorumlog_cli.commands.demo import DEMOS
+from quorumlog_cli.console.arguments import count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options, credentials
 from quorumlog_cli.console.output import FORMATS, Output, OutputError
@@ -41,6 +42,8 @@ class Command(NamedTuple):
     """Whether it changes the cluster, and so holds the lock that other such commands wait for."""
     logs_in: bool = False
     """Whether it sends requests that need a user if authentication is on."""
+    counts: tuple[str, ...] = ()
+    """Its options that take a whole number. `run` gets them as keyword arguments."""
 
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
         """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
@@ -193,8 +196,10 @@ COMMANDS: Final[Mapping[str, Command]] = {
     ),
     "restore": Command(
         "FILE [N]",
-        "start a new cluster of N nodes (3 by default) from a backup that `snapshot save` wrote",
+        "start a new cluster of N nodes (3 by default) from a backup that `snapshot save` wrote. The "
+        "revision is raised beyond those of the old cluster, unless you give --bump-revision 0",
         operations.restore,
+        counts=("--bump-revision",),
     ),
     "status": Command(
         "[-o json]",
@@ -384,6 +389,7 @@ def _run(arguments: list[str], settings: Settings, output: Output) -> int:
             output.line(line)
         return 0
     command = _command(name)
+    counts, given = _counts(command, given)
     cluster = _cluster(settings, name)
     words = command.read(name, given, cluster)
     login = credentials(options) if command.logs_in else cluster.login  # a prompt must not hold the lock
@@ -392,13 +398,29 @@ def _run(arguments: list[str], settings: Settings, output: Output) -> int:
         if now != cluster:  # another command changed it while this one waited for the lock
             words = command.read(name, given, now)
         now.login = login
-        return command.run(now, output, *words) or 0
+        return command.run(now, output, *words, **counts) or 0
 
 
 def _login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
     """Return the login options, and the other arguments. Raises UsageError."""
+    return _options(lambda parser: add_login_options(parser, default=None), arguments)
+
+
+def _counts(command: Command, arguments: list[str]) -> tuple[dict[str, int | None], list[str]]:
+    """Return the values of `command.counts`, and the other arguments. Raises UsageError."""
+    if not command.counts:
+        return {}, arguments
+    options, rest = _options(
+        lambda parser: [parser.add_argument(flag, type=count) for flag in command.counts], arguments
+    )
+    return vars(options), rest
+
+
+def _options(
+    add: Callable[[argparse.ArgumentParser], object], arguments: list[str]
+) -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
-    add_login_options(parser, default=None)
+    add(parser)
     try:
         return parser.parse_known_args(arguments)
     except argparse.ArgumentError as error:

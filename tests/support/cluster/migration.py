@@ -64,4 +64,4 @@ async def move(source: LocalCluster, target: LocalCluster, *flags: str) -> None:
     """Save `source`, stop it, and start `target` with its data."""
     file = await save(source, *flags)
     source.kill(*source.running())
-    await restore(target, file)
+    await restore(target, file, *([] if target.kind == "etcd" else ["--bump-revision=0"]))
