@@ -15,8 +15,9 @@ from typing import Any, Final
 from coordinator.storage import encoding, journals, keys, workflows
 from coordinator.storage.kv import KV, Item, Write, prefix_end, together
 from coordinator.storage.records import Stored
-from coordinator.transaction import Status
+from coordinator.transaction import Status, Transaction
 from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.state import Run
 
 RECEIVED: Final = b"{}"
 """The value of an event in a mailbox that its workflow has received, or for which its wait has timed out."""
@@ -24,19 +25,25 @@ RECEIVED: Final = b"{}"
 
 def conversion(stored: Stored, state: Item, unix_ms: int) -> Write:
     """Return the write that begins the journal of an unfinished workflow. `state` has its `Run`."""
-    transaction, run = stored.transaction, workflows.run(state.value)
-    call, is_aborting = workflows.call_of(transaction), transaction.status is Status.ABORTING
-    entries = [Entry("converted", at=unix_ms, start=run.starts)]
-    if is_aborting:
-        entries.append(Entry("cancel", data=transaction.rollback_reason))
-    function = run.function or (call.function if call else "")
-    run = run._replace(has_journal=True, length=len(entries), is_aborting=is_aborting, function=function)
+    transaction = stored.transaction
+    run, entries = converted(transaction, workflows.run(state.value), unix_ms)
     transaction.has_journal = True
     puts = {
         state.key: workflows.encode_run(run),
         journals.chunk_key(transaction.gid, 0): encoding.encode([*map(Entry.to_json, entries)]),
     }
     return together([Write({state.key: state.revision}, puts), stored.update()])
+
+
+def converted(transaction: Transaction, run: Run, unix_ms: int) -> tuple[Run, list[Entry]]:
+    """Return the state of a workflow after its conversion, and the first entries of its journal."""
+    call, is_aborting = workflows.call_of(transaction), transaction.status is Status.ABORTING
+    entries = [Entry("converted", at=unix_ms, start=run.starts)]
+    if is_aborting:
+        entries.append(Entry("cancel", data=transaction.rollback_reason))
+    function = run.function or (call.function if call else "")
+    run = run._replace(has_journal=True, length=len(entries), is_aborting=is_aborting, function=function)
+    return run, entries
 
 
 async def history(kv: KV, service: str, gid: str) -> list[dict[str, Any]]:

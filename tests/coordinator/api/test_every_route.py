@@ -122,7 +122,9 @@ def worker_requests(gid: str, service: str) -> Iterator[tuple[str, dict]]:
         "schedule": {"schedule": gid, **CRON},
         "unschedule": {"schedule": gid},
         "leave": {},
+        "journals": {},
     }
+    yield "POST /v1/workflows/journals", {"service": service}
     for command in _COMMANDS:
         fields = {"do": command, "number": 1, "status": "failed", "parent": "running"}
         yield "POST /v1/workflows/batch", worker | {"commands": [worker | fields]}
@@ -269,7 +271,7 @@ async def test_a_worker_with_an_unbound_token_stays_in_its_service_and_model() -
         foreign = [(gid, "billing") for gid in (*TRANSACTIONS, *WORKFLOWS, "child")]
         for gid, service in (*foreign, *((gid, name) for gid in TRANSACTIONS for name in ("shop", ""))):
             for line, body in worker_requests(gid, service):
-                if line.endswith("/send") and gid not in TRANSACTIONS:
+                if (line.endswith("/send") and gid not in TRANSACTIONS) or body == {"service": "shop"}:
                     continue
                 if service == "billing" or not line.endswith(("poll", "await", "renew", "leave", "schedule")):
                     answer = await api.ask("unbound submit", line, body)
