@@ -77,6 +77,10 @@ class Divergence:
         self._taints, self._changed, self._early = Taints(), {}, []
         self._recorded.old.discard()
 
+    def has_changed(self, step_id: str) -> bool:
+        """Return whether a step has got other data than the journal has, so that a later halt may follow."""
+        return step_id in self._changed and step_id not in self._accepted
+
     # --- steps ----------------------------------------------------------------------------------------------
 
     def task_matcher(self, name: str, inputs: Inputs) -> Callable[[Entry], bool]:
@@ -184,7 +188,7 @@ class Divergence:
 
     def check_compensation(self, step: Entry) -> None:
         """Raise Halted if a compensation would not get what its step got, apart from shared state."""
-        if step.id not in self._changed or step.id in self._accepted:
+        if not self.has_changed(step.id):
             return
         if (inputs := self._changed[step.id]) is not None:
             recorded = self._recorded.records[step.id]

@@ -122,6 +122,11 @@ class Rollback:
         await execution.wait_for_overdue()
         return attempts.outcome.data if attempts.outcome and attempts.outcome.kind == "done" else None
 
+    def check(self, operation: Operation, data: str, *, is_done: bool) -> None:
+        """Raise Halted if the undo of a step must not be called."""
+        self._execution.comparison.check_compensation(operation.entry)
+        self._execution.unusable_results.check_undo(operation, data, is_done=is_done)
+
     async def compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
         """Run the undo of one step until it is stored as done. `data` is the step's result, as JSON."""
         execution = self._execution
@@ -134,8 +139,7 @@ class Rollback:
         assert undo is not None
 
         def action() -> Awaitable[Any]:
-            execution.comparison.check_compensation(operation.entry)
-            execution.unusable_results.check_undo(operation, data, is_done=is_done)
+            self.check(operation, data, is_done=is_done)
             return undo(data, is_done)
 
         await execution.until(lambda: not execution.is_leaving)

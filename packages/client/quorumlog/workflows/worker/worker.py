@@ -28,6 +28,7 @@ from ...values import result_type
 from ..calls.results import take_turns
 from ..calls.service_client import ServiceClient
 from ..execution.execution import Execution
+from ..execution.rollback import CancelChild
 from ..execution.state import Environment
 from ..journal.connection import AccessDenied, Answer, Cluster, Restored, Transport
 from ..options import Definition
@@ -311,7 +312,7 @@ class Worker(ServiceClient):
             self._inherit_overdue(execution)
             async with self._slots.one(gid):
                 execution.health.flag("full", "")
-                outcome = await self._run(execution)
+                outcome = await run_workflow(execution, self._settings, partial(self._cancel_child, gid))
         except Gone:
             if steps := [each.task for each in execution.running.values()]:
                 await asyncio.wait(steps)
@@ -337,28 +338,6 @@ class Worker(ServiceClient):
         if earlier is not None and earlier.claimed.get("generation") == execution.claimed.get("generation"):
             for attempt, name in earlier.overdue.items():
                 execution.note_overdue(attempt, name)
-
-    def _run(self, execution: Execution) -> Awaitable[Ended]:
-        claimed = execution.claimed
-        definition = execution.definition = self._settings.functions.get(claimed["function"])
-        function = execution.function = definition.function if definition else None
-        execution.may_suspend = definition is not None and definition.may_suspend is not False
-        execution.hides_values = self._settings.hide_values.get(claimed["function"], False)
-
-        async def call() -> Any:
-            if function is None:
-                execution.fail(Halted(f"this worker has no workflow called {claimed['function']}"))
-            try:
-                args, kwargs = decode_arguments(function, claimed["arguments"])
-            except (TypeError, ValueError) as error:
-                if execution.replay.has_rollback and execution.replay.is_blank:  # nothing to compensate
-                    raise Cancelled from None
-                execution.fail(Halted(f"an argument that it was started with is {error}"))
-            execution.arguments = (*args, *kwargs.values())
-            branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
-            return await branch.run(lambda: function(Run(branch), *args, **kwargs))
-
-        return execution.run(call, result_type(function or call), partial(self._cancel_child, execution.gid))
 
     # --- children -------------------------------------------------------------------------------------------
 
@@ -393,6 +372,30 @@ class Worker(ServiceClient):
 
     def _runs_here(self, gid: str) -> bool:
         return gid in self.executions
+
+
+def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelChild) -> Awaitable[Ended]:
+    """Run the function of an execution whose journal is open. Raises what `Execution.run` does."""
+    claimed = execution.claimed
+    definition = execution.definition = settings.functions.get(claimed["function"])
+    function = execution.function = definition.function if definition else None
+    execution.may_suspend = definition is not None and definition.may_suspend is not False
+    execution.hides_values = settings.hide_values.get(claimed["function"], False)
+
+    async def call() -> Any:
+        if function is None:
+            execution.fail(Halted(f"this worker has no workflow called {claimed['function']}"))
+        try:
+            args, kwargs = decode_arguments(function, claimed["arguments"])
+        except (TypeError, ValueError) as error:
+            if execution.replay.has_rollback and execution.replay.is_blank:  # nothing to compensate
+                raise Cancelled from None
+            execution.fail(Halted(f"an argument that it was started with is {error}"))
+        execution.arguments = (*args, *kwargs.values())
+        branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
+        return await branch.run(lambda: function(Run(branch), *args, **kwargs))
+
+    return execution.run(call, result_type(function or call), cancel_child)
 
 
 async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -> bool:
