@@ -161,6 +161,57 @@ def test_behind_a_proxy_that_rewrites_paths(monkeypatch: pytest.MonkeyPatch) -> 
         verify(proxied._replace(query=QUERY.replace("01", "02")))
 
 
+def under_fastapi(connect: Any, root: str, route: str, request: Request) -> int:
+    app = fastapi.FastAPI()
+    app.post(route)(quorumlog.fastapi_participant(connect, signing_secret=SECRET)(take))
+
+    async def like_uvicorn(scope, *streams):
+        await app(scope | {"root_path": root, "path": root + scope["path"]}, *streams)
+
+    return ask_asgi(like_uvicorn, request)[0]
+
+
+def under_flask(connect: Any, root: str, route: str, request: Request) -> int:
+    app = flask.Flask("shop")
+    app.config["APPLICATION_ROOT"] = root or "/"  # which its test client sends as SCRIPT_NAME
+    app.post(route)(quorumlog.flask_participant(connect, signing_secret=SECRET)(take))
+    return ask_flask(app, request)[0]
+
+
+def under_django(connect: Any, root: str, route: str, request: Request) -> int:
+    set_up_django()
+    from django.test import override_settings
+    from django.urls import path
+
+    with override_settings(FORCE_SCRIPT_NAME=root or None):
+        do = quorumlog.django_participant(connect, signing_secret=SECRET)(take)
+        return ask_django([path(route[1:], do)], request)[0]
+
+
+@pytest.mark.parametrize("serve", [under_fastapi, under_flask, under_django])
+@pytest.mark.parametrize(
+    ("root", "route", "sent_to", "status"),
+    [
+        ("/stock", "/do", "/do", 200),
+        ("/stock", "/do", "/stock/do", 200),
+        ("/stock", "/do", "/undo", 401),
+        ("/stock", "/do", "/stock/undo", 401),
+        ("/admin", "/do", "/do", 401),
+        ("/stockpile", "/do", "/pile/do", 401),
+        ("", "/stock/do", "/do", 401),
+    ],
+)
+def test_under_a_root_path(bank: Bank, monkeypatch, serve, root, route, sent_to, status) -> None:
+    monkeypatch.setenv(PREFIX_VARIABLE, "/stock")
+    request = signed(CALL._replace(path=sent_to))._replace(path=route)
+    assert serve(bank.connect, root, route, request) == status
+
+
+def test_verify_call_takes_the_prefix_for_the_root_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(PREFIX_VARIABLE, "/stock/")
+    assert verify(signed(CALL)._replace(path="/stock/do"))
+
+
 def test_only_the_mode_warn_accepts_unsigned_calls(
     bank: Bank, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

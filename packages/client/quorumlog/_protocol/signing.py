@@ -125,8 +125,12 @@ def _query_digest(method: str, pairs: Iterable[tuple[str, str]]) -> str:
 
 
 def _path_digest(path: str) -> str:
+    return _digest(_segments(path))
+
+
+def _segments(path: str) -> list[str]:
     """Extra slashes do not count, because frameworks and proxies add and remove them."""
-    return _digest(filter(None, path.split("/")))
+    return [*filter(None, path.split("/"))]
 
 
 def _digest(texts: Iterable[str]) -> str:
@@ -146,6 +150,7 @@ def verify_call(
     body: bytes,
     *,
     signing_secret: Secrets = None,
+    root_path: str | None = None,
 ) -> Mapping[str, Any]:
     """Verify the signature of a call, in a request handler that has none of this library's decorators.
 
@@ -160,6 +165,8 @@ def verify_call(
         headers: Its headers.
         body: Its body, exactly as it arrived.
         signing_secret: One or more secrets. Defaults to the environment variable QUORUMLOG_SIGNING_SECRET.
+        root_path: The application's root path, which its server puts before the path of a direct call; "" if
+            it has none. Defaults to the environment variable QUORUMLOG_SIGNING_PATH_PREFIX.
 
     Returns:
         The query, marked as verified. While QUORUMLOG_SIGNING_SECRET is set, `Barrier.from_query` and
@@ -176,7 +183,7 @@ def verify_call(
     if isinstance(query, VerifiedQuery):
         return query
     try:
-        _check_id(webhooks.verify(keys, headers, body, time.time()), method, path, _pairs(query))
+        _check_id(webhooks.verify(keys, headers, body, time.time()), method, path, root_path, _pairs(query))
     except NotVerified as error:
         reject(query, str(error))
     return _marked(with_header_parameters(query, headers))
@@ -196,17 +203,33 @@ def reject(query: Mapping[str, Any], reason: str) -> VerifiedQuery:
     return _marked(query)
 
 
-def _check_id(call_id: str, method: str, path: str, pairs: Iterable[tuple[str, str]]) -> None:
+def _check_id(
+    call_id: str, method: str, path: str, root_path: str | None, pairs: Iterable[tuple[str, str]]
+) -> None:
     """Raise NotVerified unless a signed id belongs to this request."""
     signed_query, _, signed_path = call_id.rpartition("_")
     if signed_query != f"call_{_query_digest(method, pairs)}":
         raise NotVerified("the call was signed for another method or other query parameters")
     prefix = os.environ.get(PREFIX_VARIABLE, "").strip()
-    if prefix != "*" and signed_path not in map(_path_digest, (path, f"{prefix}/{path}")):
+    if prefix != "*" and signed_path not in map(_path_digest, _sent_paths(path, root_path, prefix)):
         raise NotVerified(
-            f"the call was signed for another path. If a proxy rewrites paths, set {PREFIX_VARIABLE} in this"
-            " service"
+            f"the call was signed for another path. If this service has a root path, or a proxy rewrites"
+            f" paths, set {PREFIX_VARIABLE} in it"
         )
+
+
+def _sent_paths(path: str, root_path: str | None, prefix: str) -> Iterator[str]:
+    """Yield the paths that a sender may have called, directly or through a proxy that removes `prefix`.
+
+    A root path alone excuses nothing: it also names an application that is mounted beside others, with the
+    same routes.
+    """
+    yield path
+    yield f"{prefix}/{path}"
+    start, received = _segments(prefix), _segments(path)
+    root = start if root_path is None else _segments(root_path)
+    if start == root[: len(start)] == received[: len(start)]:
+        yield "/".join(received[len(start) :])
 
 
 def needs_verification(query: Mapping[str, Any], secrets: Secrets = None) -> bool:

@@ -118,7 +118,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         call = Call(
             request.query,
             await request.read(),
-            lambda: (request.method, request.path, request.headers),
+            lambda: (request.method, request.path, "", request.headers),
             lambda function: function.bind({**request.match_info, **named}, unnamed, request),
             read_exception,
         )

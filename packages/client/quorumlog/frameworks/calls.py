@@ -46,8 +46,8 @@ class Call:
 
     query: Mapping[str, Any]
     body: bytes
-    head: Callable[[], tuple[str, str, Mapping[str, str]]]
-    """Returns the method, the decoded path and the headers. Only a service with a secret needs them."""
+    head: Callable[[], tuple[str, str, str, Mapping[str, str]]]
+    """Returns the method, the decoded path, the root path and the headers, for a service with a secret."""
     bind: Callable[[Function], tuple[Roles, dict[str, Any]]] = lambda function: function.bind({})
     """Returns the roles of a function's parameters, and the values that the framework supplies."""
     read_exception: Callable[[Exception], tuple[int, str] | None] = lambda error: None
@@ -100,10 +100,12 @@ class Call:
 
     def _verify(self, secrets: Secrets) -> Response | None:
         """Verify the call if this service has a secret. Return the response if that fails."""
-        method, path, headers = self.head()
+        method, path, root_path, headers = self.head()
         if needs_verification(self.query, secrets):
             try:
-                self.query = verify_call(method, path, self.query, headers, self.body, signing_secret=secrets)
+                self.query = verify_call(
+                    method, path, self.query, headers, self.body, signing_secret=secrets, root_path=root_path
+                )
             except NotVerified as error:
                 return unauthorized(error)
         else:  # its sender may sign all the same

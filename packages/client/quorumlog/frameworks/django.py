@@ -128,7 +128,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         call = Call(
             request.GET,
             request.body,
-            lambda: (str(request.method), request.path, request.headers),
+            lambda: (str(request.method), request.path, request.META.get("SCRIPT_NAME", ""), request.headers),
             lambda function: function.bind(path, unnamed, request),
         )
         status, text, content_type = call.respond(answer, connect, secrets)

@@ -165,10 +165,11 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
     return view
 
 
-def _head(request: starlette.requests.Request) -> tuple[str, str, Mapping[str, str]]:
+def _head(request: starlette.requests.Request) -> tuple[str, str, str, Mapping[str, str]]:
     """The path is the one that was routed. `request.url` is built from the header Host, too."""
     scope = request.scope  # a request that a unit test has made may lack some of these
-    return scope.get("method", ""), scope.get("path", ""), request.headers if "headers" in scope else {}
+    headers: Mapping[str, str] = request.headers if "headers" in scope else {}
+    return scope.get("method", ""), scope.get("path", ""), scope.get("root_path", ""), headers
 
 
 def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
@@ -177,11 +178,10 @@ def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
     from starlette.requests import Request
 
     async def verify(request: Request) -> None:
-        method, path, headers = _head(request)
+        method, path, root_path, headers = _head(request)
+        query, body = request.query_params, await request.body()
         try:
-            verify_call(
-                method, path, request.query_params, headers, await request.body(), signing_secret=secrets
-            )
+            verify_call(method, path, query, headers, body, signing_secret=secrets, root_path=root_path)
         except NotVerified as error:
             raise HTTPException(401, str(error)) from None
 

@@ -122,9 +122,9 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             return error.response.status_code, error.response.get_data().decode(errors="replace")
         return error.get_response().status_code, str(error.description)
 
-    def head() -> tuple[str, str, Any]:
+    def head() -> tuple[str, str, str, Any]:
         request = flask.request
-        return request.method, request.root_path + request.path, request.headers
+        return request.method, request.root_path + request.path, request.root_path, request.headers
 
     def view(*unnamed: Any, **path: Any) -> flask.Response:
         query, body = flask.request.args, flask.request.get_data()

@@ -275,7 +275,7 @@ class _Invocation:
         path, data = _RECEIVED.get(("", b""))
         if not path and _SIGNATURE in headers and needs_verification(query, secrets):
             query = reject(query, "this service has a signing secret, but no grpc_signature_interceptor()")
-        return Call(query, data, lambda: ("POST", path, headers))
+        return Call(query, data, lambda: ("POST", path, "", headers))
 
     def answer(self, call: Call, connect: Source) -> Any:
         """Return the `Response`, or an awaitable of it."""
