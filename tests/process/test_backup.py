@@ -275,3 +275,21 @@ async def test_one_member_continues_alone_even_if_others_return(make_cluster: Ma
         await put(rpc, b"k", b"new")
     assert [await value_at(endpoint, b"k") for endpoint in cluster.endpoints] == [b"new", b"old", b"old"]
     assert "refused: this member belongs to cluster" in cluster.members[1].log_tail()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("had_policy", [False, True])
+async def test_doctor_names_only_a_policy_that_the_old_cluster_had(
+    make_cluster: MakeCluster, tmp_path: Path, had_policy: bool
+) -> None:
+    old, file = await started(make_cluster(size=2)), tmp_path / "backup.snap"
+    if had_policy:
+        assert (await run(QUORUMLOG, "ack", "set", "--replicas=1", "--endpoints", old.endpoints[0]))[0] == 0
+    for _ in range(2):  # a backup of the restored cluster still knows
+        await snapshot("save", file, "--force", "--endpoints", old.endpoints[0])
+        old.kill(*old.running())
+        old = make_cluster(size=1)
+        await restore(old, 0, file)
+        await started(old)
+        _, out, _ = await run(QUORUMLOG, "doctor", "--endpoints", old.endpoints[0])
+        assert ("policy" in out, "ack set --replicas 1" in out) == (had_policy, had_policy), out
