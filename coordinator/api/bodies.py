@@ -27,6 +27,7 @@ from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options,
 from kvstore.text.words import plain
 from quorumlog._protocol import fingerprints
 from quorumlog._protocol.commands import read_gid as read_gid
+from quorumlog._protocol.commands import read_tags
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
@@ -36,8 +37,6 @@ from quorumlog._protocol.payloads import Payload, read_payload, write_payload
 STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048
 HEADERS_MAX: Final = 64
-TAGS_MAX: Final = 16
-TAG_CHARACTERS_MAX: Final = 64
 REQUEST_TIMEOUT_S_MAX: Final = 3_600
 """A new executor waits for the request timeout before it retries a call whose outcome is unknown."""
 SECONDS_MAX: Final = 10 * 366 * 86_400
@@ -112,7 +111,7 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
         check_back = call | {"branch_id": "00", "op": "msg"}
         transaction.query_prepared = read_url(body, "query_prepared", check_url, check_back)
     if "tags" in names:
-        transaction.tags = _tags(body)
+        transaction.tags = read_tags(body)
     if fingerprints.FIELD in names:
         transaction.fingerprint_hash = fingerprints.read_hash(body)
     if model != "xa":
@@ -305,16 +304,6 @@ def _headers(body: Fields) -> Mapping[str, str]:
     except ValueError as error:
         raise BadRequest(str(error)) from None
     return headers
-
-
-def _tags(body: Fields) -> tuple[str, ...]:
-    tags = tuple(dict.fromkeys(body.texts("tags")))
-    if len(tags) > TAGS_MAX:
-        raise BadRequest(f"tags: {len(tags)} are more than {TAGS_MAX}")
-    for tag in tags:
-        if not 0 < len(tag) <= TAG_CHARACTERS_MAX or not tag.isprintable():
-            raise BadRequest(f"tags must have 1 to {TAG_CHARACTERS_MAX} printable characters")
-    return tags
 
 
 def check_new_message(message: Transaction) -> None:

@@ -32,6 +32,7 @@ from coordinator.scope import Scope
 from coordinator.storage import digests
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import Branch, CallKey, CallStatus, Status, Transaction
+from quorumlog._protocol.limits import TAG_CHARACTERS_MAX
 from quorumlog._protocol.payloads import as_bytes
 from quorumlog._protocol.trace_context import read_trace
 
@@ -93,7 +94,7 @@ class DtmWorkflows:
             branches=[Branch(CALLED, {name: url}, data)] if url else [],
             custom_data=custom_data,
             protocol=body.text("protocol"),
-            tags=(name[: bodies.TAG_CHARACTERS_MAX],),
+            tags=(name[:TAG_CHARACTERS_MAX],),
         )
         same = replace(transaction, branches=[], custom_data=json.dumps([name, data]))
         transaction.digest = digests.digest(same)
@@ -101,11 +102,7 @@ class DtmWorkflows:
 
     async def register(self, body: Fields, scope: Scope) -> dict[str, Any]:
         key = CallKey(body.text("branch_id"), body.text("op"))
-        if (
-            not key.op
-            or max(map(len, key)) > bodies.TAG_CHARACTERS_MAX
-            or body.text("status") not in _STATUSES
-        ):
+        if not key.op or max(map(len, key)) > TAG_CHARACTERS_MAX or body.text("status") not in _STATUSES:
             raise BadRequest("op and status are needed; status is succeed or failed")
         now = time.time_ns() // 1_000_000
         outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)

@@ -46,7 +46,7 @@ _IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_
 _CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
 _CALL: Final = _names("service process function arguments at_once per_minute")
 _START: Final = _CALL | _names(
-    "gid fingerprint payload_digest canonical_hash canonical_payload_digest fingerprint_hash"
+    "gid tags fingerprint payload_digest canonical_hash canonical_payload_digest fingerprint_hash"
 )
 _DELIVERY: Final = _names("service process gid data")
 

@@ -27,6 +27,7 @@ from quorumlog._protocol.commands import (
     read_message,
     read_name,
     read_parent,
+    read_tags,
 )
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 from quorumlog._protocol.payload_digests import FORMAT, read_digest
@@ -119,6 +120,7 @@ def _bound_service(request: Request) -> str:
 def read_start(body: Fields, service: str) -> Start:
     run, arguments = read_call(body)
     new = workflows.new(bodies.read_gid(body), service, run.function, arguments)
+    new.tags = tuple(dict.fromkeys((*new.tags, *read_tags(body))))  # its function stays first
     new.payload_digest = read_digest(body, new.gid, [(run.function, arguments)])
     new.canonical_payload_digest = body.text(starts.CANONICAL_DIGEST)
     if new.canonical_payload_digest and not FORMAT.fullmatch(new.canonical_payload_digest):

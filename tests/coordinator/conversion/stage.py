@@ -72,7 +72,7 @@ class Surroundings:
         result = function()
         return await result if inspect.isawaitable(result) else result
 
-    async def post(self, url: str, params, payload: str, timeout_s: float) -> Reply:
+    async def post(self, url: str, params, payload: str, timeout_s: float, headers=None) -> Reply:
         await self.unless_dead()
         name, asked, op = url.rpartition("/")[2], json.loads(payload), params["op"]
         refuses = asked["refuses"] and op == "action"

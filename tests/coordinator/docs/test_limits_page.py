@@ -27,7 +27,7 @@ LIMITS = [
     [coordinator.BRANCHES_MAX, coordinator.PAYLOADS_CHARS_MAX],
     [bodies.URL_CHARACTERS_MAX],
     [bodies.HEADERS_MAX],
-    [bodies.TAGS_MAX, bodies.TAG_CHARACTERS_MAX],
+    [limits.TAGS_MAX, limits.TAG_CHARACTERS_MAX],
     [client.ANSWER_BYTES_MAX],
     [client.RESULT_BYTES_MAX],
     [payloads.RESULTS_BYTES_MAX],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -224,3 +225,22 @@ async def test_an_event_that_could_not_be_received_is_rejected(
         await flow.cancel("2")
         with pytest.raises(Rejected, match=r"rolled back|has ended"):
             await flow.send("2", "c")
+
+
+@dataclass
+class Payment:
+    euros: int
+
+
+@virtually
+async def test_an_event_is_converted_like_a_message(world: World) -> None:
+    async def order(run: Run) -> int:
+        with pytest.raises(ValueError, match="bool"):
+            await run.event("paid", returns=bool)
+        assert await run.event("paid") == {"euros": 6}
+        return (await run.event("paid", timeout_s=5, returns=Payment)).euros
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await flow.send("1", "paid", Payment(6))
+        assert await flow.result("1") == 6

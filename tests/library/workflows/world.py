@@ -229,7 +229,9 @@ class Process:
 
     async def post(self, *arguments: Any) -> Reply:
         """Both protocols have a method of this name."""
-        return await (self._request if isinstance(arguments[1], str) else self._call_service)(*arguments)
+        if isinstance(arguments[1], str):
+            return await self._request(*arguments)
+        return await self._call_service(*arguments[:4])  # without the headers
 
     async def close(self) -> None: ...
 

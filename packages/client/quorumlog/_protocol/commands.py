@@ -22,6 +22,8 @@ from .limits import (
     PROGRESS_BYTES_MAX,
     REASON_CHARACTERS_MAX,
     STARTED_BY_CHARACTERS_MAX,
+    TAG_CHARACTERS_MAX,
+    TAGS_MAX,
     TIME_MAX,
     WATCHED_MAX,
 )
@@ -48,6 +50,16 @@ def read_name(body: Fields, field: str, characters_max: int = NAME_CHARACTERS_MA
     if not 0 < len(name) <= characters_max or not name.isprintable():
         raise BadRequest(f"{field} must have 1 to {characters_max} printable characters")
     return name
+
+
+def read_tags(body: Fields) -> tuple[str, ...]:
+    tags = tuple(dict.fromkeys(body.texts("tags")))
+    if len(tags) > TAGS_MAX:
+        raise BadRequest(f"tags: {len(tags)} are more than {TAGS_MAX}")
+    for tag in tags:
+        if not 0 < len(tag) <= TAG_CHARACTERS_MAX or not tag.isprintable():
+            raise BadRequest(f"tags must have 1 to {TAG_CHARACTERS_MAX} printable characters")
+    return tags
 
 
 def read_event_name(body: Fields) -> str:

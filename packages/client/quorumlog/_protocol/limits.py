@@ -29,6 +29,8 @@ NAME_CHARACTERS_MAX: Final = 64
 """The name of a service, a worker, a function or a schedule."""
 EVENT_NAME_CHARACTERS_MAX: Final = 256
 """The name of an event or a message, the id of a message, and the key of a lock."""
+TAGS_MAX: Final = 16
+TAG_CHARACTERS_MAX: Final = 64
 STARTED_BY_CHARACTERS_MAX: Final = 200
 REASON_CHARACTERS_MAX: Final = 1_000
 MESSAGE_CHARACTERS_MAX: Final = 1_000

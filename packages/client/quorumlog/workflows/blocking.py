@@ -85,7 +85,7 @@ class SyncRun:
         transaction(connect, work, *arguments, undo=None)  run `work` exactly once, in your own database
         post(url, payload=None, *, undo="", returns=Any)   call another service
         sleep(seconds)                                     sleep durably, across restarts
-        event(name, *, timeout_s=None)                     wait for an event, or raise TimeoutError
+        event(name, *, timeout_s=None, returns=Any)        wait for an event, or raise TimeoutError
         receive(name, *, timeout_s=None, returns=Any)      wait for the next message
         lock(*keys)                                        exclude other workflows, and get a fencing token
         point_of_no_return()                               refuse every later cancel
@@ -146,7 +146,11 @@ class SyncRun:
         def patched(self, name: str) -> bool: ...
         def continue_as_new(self, *args: Any, **kwargs: Any) -> NoReturn: ...
         def sleep(self, seconds: float) -> None: ...
-        def event(self, name: str, *, timeout_s: float | None = None) -> Any: ...
+        @overload
+        def event(self, name: str, *, timeout_s: float | None = None, returns: type[Result]) -> Result: ...
+        @overload
+        def event(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
+        def event(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
         def now(self) -> datetime: ...
         def uuid(self) -> UUID: ...
     else:
@@ -176,7 +180,8 @@ class SyncRun:
                 replay passes others, the workflow halts before they reach `undo` or a new step.
             undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
                 keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
-                whether the step took effect. By default there is no compensation.
+                whether the step took effect. With a keyword-only `reason` that has no default, it gets why
+                the workflow is rolled back. By default there is no compensation.
             timeout_s: The timeout of each attempt, in seconds. A thread cannot be stopped, so the workflow
                 goes on without it, and only a rollback waits for it.
             retry: The retry policy, such as `Retry(attempts=3)`. A compensation is always retried until it
@@ -325,6 +330,8 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     def submit(
         self, gid: str, /, *args: object, fingerprint: str | None, **kwargs: object
     ) -> Future[Result]: ...
+    @overload
+    def submit(self, gid: str, /, *args: object, tags: Sequence[str], **kwargs: object) -> Future[Result]: ...
     def submit(self, gid: str, /, *args: Any, **kwargs: Any) -> Future[Result]:
         """Like `run`, but return a `concurrent.futures.Future` of the result instead of waiting.
 
@@ -336,6 +343,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
+                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
         """
         return background.submit(self._starting(gid).run(gid, *args, **kwargs))
 
@@ -343,6 +351,8 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result: ...
     @overload
     def run(self, gid: str, /, *args: object, fingerprint: str | None, **kwargs: object) -> Result: ...
+    @overload
+    def run(self, gid: str, /, *args: object, tags: Sequence[str], **kwargs: object) -> Result: ...
     def run(self, gid: str, /, *args: Any, **kwargs: Any) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
 
@@ -351,6 +361,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
+                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
@@ -370,6 +381,8 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack: ...
         @overload
         def start(self, gid: str, /, *args: object, fingerprint: str | None, **kwargs: object) -> Ack: ...
+        @overload
+        def start(self, gid: str, /, *args: object, tags: Sequence[str], **kwargs: object) -> Ack: ...
         def start(self, gid: str, /, *args: Any, **kwargs: Any) -> Ack: ...
         def schedule(
             self, name: str, when: Schedule, /, *args: Parameters.args, **kwargs: Parameters.kwargs
@@ -431,7 +444,7 @@ class SyncWorkflows:
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
-            grace_s, running_max, suspend_after_s, hide_values: As for `Workflows`.
+            headers, grace_s, running_max, suspend_after_s, hide_values: As for `Workflows`.
 
         Raises:
             ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.

@@ -68,6 +68,10 @@ class SyncWorkflowClient(Transactional):
     def start(
         self, workflow: Typed[..., Any], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
     ) -> Ack: ...
+    @overload
+    def start(
+        self, workflow: Typed[..., Any], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
+    ) -> Ack: ...
     def start(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it."""
         return _call(lambda: self._client.start(workflow, gid, *args, **kwargs))
@@ -86,6 +90,10 @@ class SyncWorkflowClient(Transactional):
     @overload
     def run(
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
+    ) -> Result: ...
+    @overload
+    def run(
+        self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     def run(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, but also wait for the workflow, and return its result."""

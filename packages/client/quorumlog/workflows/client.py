@@ -78,6 +78,17 @@ class Transactional:
     ) -> Awaitable[str]: ...
     @overload
     def start_in_transaction(
+        self,
+        connection: AsyncSource,
+        workflow: Typed[..., Any],
+        gid: str,
+        /,
+        *args: Any,
+        tags: Sequence[str],
+        **kwargs: Any,
+    ) -> Awaitable[str]: ...
+    @overload
+    def start_in_transaction(
         self, connection: Any, workflow: str, gid: str, /, *args: Any, **kwargs: Any
     ) -> str: ...
     @overload
@@ -99,6 +110,17 @@ class Transactional:
         /,
         *args: Any,
         fingerprint: str | None,
+        **kwargs: Any,
+    ) -> str: ...
+    @overload
+    def start_in_transaction(
+        self,
+        connection: Any,
+        workflow: Typed[..., Any],
+        gid: str,
+        /,
+        *args: Any,
+        tags: Sequence[str],
         **kwargs: Any,
     ) -> str: ...
     def start_in_transaction(
@@ -169,7 +191,7 @@ class Transactional:
         _check_size(fields["data"], "a message")
         return self._store(connection, MESSAGE_URL, gid, fields)
 
-    def _store(self, connection: Any, url: str, gid: str, fields: Mapping[str, str]) -> str | Awaitable[str]:
+    def _store(self, connection: Any, url: str, gid: str, fields: Mapping[str, Any]) -> str | Awaitable[str]:
         check_name(self.name, "the name of a service", NAME_CHARACTERS_MAX)
         request = {"service": self.name, "gid": str(gid), **fields}
         return store(connection, url, json.dumps(request), key=str(gid))
@@ -255,6 +277,10 @@ class WorkflowClient(Transactional):
     async def start(
         self, workflow: Typed[..., Any], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
     ) -> Ack: ...
+    @overload
+    async def start(
+        self, workflow: Typed[..., Any], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
+    ) -> Ack: ...
     async def start(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
@@ -266,7 +292,8 @@ class WorkflowClient(Transactional):
             *args, **kwargs: The function's arguments after `run`.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
-                If `workflow` is a name, every keyword goes to the function.
+                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
+                If `workflow` is a name, every other keyword goes to the function, also `tags`.
 
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
@@ -287,6 +314,10 @@ class WorkflowClient(Transactional):
     @overload
     async def run(
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
+    ) -> Result: ...
+    @overload
+    async def run(
+        self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     async def run(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Any:
         """Like `start`, but also wait for the workflow, and return its result. Raises what `result` does."""

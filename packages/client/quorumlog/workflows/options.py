@@ -8,6 +8,7 @@ from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
 from .._protocol.backoff import backoff_s
+from ..prefix_headers import PrefixHeaders
 from .serialization.arguments import check_name
 
 SECONDS_MAX: Final = 1_000 * 365 * 86_400
@@ -27,6 +28,8 @@ class Definition(NamedTuple):
     limits: Limits = Limits()
     may_suspend: bool | None = None
     """None means: unless a suspension might change the result."""
+    headers: PrefixHeaders = PrefixHeaders({})
+    """Those of `Run.post`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,6 +16,7 @@ from ..acks import Ack
 from ..cancellation import shielded
 from ..initiator import TIMEOUT_S, nodes_at
 from ..io import LoopIo
+from ..prefix_headers import Headers, PrefixHeaders
 from ..tls import File, TlsFiles
 from ..values import result_type, signature_of
 from .calls.requests import Call
@@ -71,6 +72,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
     async def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result: ...
     @overload
     async def run(self, gid: str, /, *args: object, fingerprint: str | None, **kwargs: object) -> Result: ...
+    @overload
+    async def run(self, gid: str, /, *args: object, tags: Sequence[str], **kwargs: object) -> Result: ...
     async def run(self, gid: str, /, *args: Any, **kwargs: Any) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
 
@@ -82,6 +85,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
+                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
@@ -100,6 +104,8 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
     async def start(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Ack: ...
     @overload
     async def start(self, gid: str, /, *args: object, fingerprint: str | None, **kwargs: object) -> Ack: ...
+    @overload
+    async def start(self, gid: str, /, *args: object, tags: Sequence[str], **kwargs: object) -> Ack: ...
     async def start(self, gid: str, /, *args: Any, **kwargs: Any) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
@@ -110,6 +116,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
+                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
 
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
@@ -164,7 +171,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Args:
             gid: The workflow id.
             event: The name of the event.
-            value: Any JSON value or pydantic model. Defaults to None.
+            value: Any JSON value, model or dataclass. Defaults to None.
 
         Raises:
             Rejected: There is no such workflow; it has ended or is being rolled back; it has an event
@@ -257,6 +264,7 @@ class Workflows:
         patience_s: float = PATIENCE_S,
         attempts_max: int = ATTEMPTS_MAX,
         signing_secret: Secrets = None,
+        headers: Headers | None = None,
         grace_s: float = GRACE_S,
         running_max: int = RUNNING_MAX,
         suspend_after_s: float = SUSPEND_AFTER_S,
@@ -281,6 +289,9 @@ class Workflows:
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
+            headers: HTTP headers for the calls of `run.post`, by URL prefix, such as
+                `{"https://stock.example": {"Authorization": "Bearer ..."}}`. They are never stored or logged.
+                None by default.
             grace_s: How long running steps get to finish when the worker shuts down. Defaults to 3 seconds.
             running_max: While this many of its workflows are working, and not just waiting, the worker takes
                 no more from the cluster. It still runs those that it starts itself. Defaults to 1,000.
@@ -291,7 +302,8 @@ class Workflows:
                 default, None, leaves it as it is; at first, values are shown.
 
         Raises:
-            ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.
+            ValueError: `patience_s` is less than 2, another number is out of range, or a secret or a header
+                is malformed.
         """
         if patience_s < 2 * HEARTBEAT_INTERVAL_S:
             raise ValueError(
@@ -309,6 +321,7 @@ class Workflows:
         self._urls, self._token = urls, token
         configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
         self._secrets = signing_secret
+        self._headers = PrefixHeaders({} if headers is None else headers)
         self._tls = TlsFiles(cacert, cert, key)
         self._worker: Worker | None = None
         self._transport: Transport | None = None
@@ -381,7 +394,7 @@ class Workflows:
         if name in self._functions:
             raise ValueError(f"{self._settings.service} has two workflows called {name}")
         self._set_hidden(name, self._hide_values.get("") if hide_values is None else hide_values)
-        self._functions[name] = Definition(function, limits, may_suspend)
+        self._functions[name] = Definition(function, limits, may_suspend, self._headers)
         return Workflow(self, function, limits)
 
     def _set_hidden(self, function: str, hide_values: bool | None) -> None:

@@ -16,13 +16,14 @@ from ...cancellation import shielded
 from ...databases import Source, check_source
 from ...io import DaemonThread
 from ...loops import start_loop
+from ...prefix_headers import Headers
 from ...tls import ClientTls, File, TlsFiles
 from ..brokers import Brokers
 from ..connections import use_database
 from ..results import SUCCESS, AttemptResult, Verdict
 from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message, printable
 from ..throttled_log import ThrottledLog, first_line
-from .credentials import Credentials, Headers
+from .credentials import Credentials
 from .delivery import Delivery
 from .leases import BACKOFF_S_MAX, next_state
 from .poller import Poller

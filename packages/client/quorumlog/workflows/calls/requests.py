@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from ..._protocol import fingerprints
+from ..._protocol.commands import read_tags
+from ..._protocol.errors import BadRequest
+from ..._protocol.fields import Fields
 from ...errors import (
     Rejected,
 )
-from ...values import parameters_of, to_json
+from ...values import NotStorable, parameters_of, to_json
 from ..options import Limits
 from ..serialization.arguments import (
     check_name,
@@ -33,14 +36,17 @@ class Call(NamedTuple):
     arguments: str
     limits: Limits = Limits()
     fingerprint_hash: str = ""
+    tags: tuple[str, ...] = ()
 
     @classmethod
     def of(
         cls, function: str | Callable[..., Any], gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Call:
-        """Raises TypeError if the function does not accept the arguments, and Rejected for an invalid id.
+        """Raises TypeError if the function does not accept the arguments, ValueError for invalid tags, and
+        Rejected for an invalid id.
 
-        The keyword `fingerprint` is an argument of the function if that may accept it.
+        The keywords `fingerprint` and `tags` are arguments of the function if that may accept them, as any
+        may whose name alone is known. `workflow_tags` is for that case.
         """
         check_gid(gid)
         name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
@@ -48,16 +54,33 @@ class Call(NamedTuple):
         if "fingerprint" not in parameters.names and not parameters.more_named:
             # With the name in the hash, no caller gets the result of another function.
             stated = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
-        return cls(gid, name, function, encode_arguments(function, args, named), fingerprint_hash=stated)
+        tags = [] if "workflow_tags" in parameters.names else _listed(named.pop("workflow_tags", None))
+        if "tags" not in parameters.names and not parameters.more_named:
+            tags += _listed(named.pop("tags", None))
+        arguments = encode_arguments(function, args, named)
+        return cls(gid, name, function, arguments, fingerprint_hash=stated, tags=_checked_tags(tags))
 
-    def fields(self) -> dict[str, str]:
+    def fields(self) -> dict[str, Any]:
         """Return the fields of a request that say what to start."""
         return {
             "function": self.name,
             "arguments": self.arguments,
             **hashes_of_start(str(self.gid), self.name, self.function, self.arguments),
             **({fingerprints.FIELD: self.fingerprint_hash} if self.fingerprint_hash else {}),
+            **({"tags": [*self.tags]} if self.tags else {}),
         }
+
+
+def _listed(tags: Iterable[str] | None) -> list[str]:
+    return [tags] if isinstance(tags, str) else [*(tags or ())]
+
+
+def _checked_tags(tags: list[str]) -> tuple[str, ...]:
+    """Raises ValueError. An invalid start would stay in an outbox."""
+    try:
+        return read_tags(Fields({"tags": tags}, "")) if tags else ()
+    except BadRequest as error:
+        raise ValueError(str(error)) from None
 
 
 def check_gid(gid: str) -> None:
@@ -66,6 +89,15 @@ def check_gid(gid: str) -> None:
         raise Rejected(
             repr(gid)[:200], "gid must be 1 to 128 printable characters without white space, and not . or .."
         )
+
+
+def encode_event(value: Any) -> str:
+    """Return an event as JSON, or raise NotStorable. It may be whatever a message may be. But where it can be
+    read without `returns=`, it has that form, in which a model's fields have their names and no aliases."""
+    try:
+        return to_json(value, "an event", Any)
+    except NotStorable:
+        return to_json(value, "an event")
 
 
 def message_fields(name: str, value: Any, message_id: str | None) -> dict[str, str]:

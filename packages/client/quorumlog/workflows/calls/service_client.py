@@ -28,7 +28,6 @@ from ...errors import (
 )
 from ...initiator import TIMEOUT_S, urls_of
 from ...tracing import current_trace
-from ...values import to_json
 from ..execution.context import current_caller
 from ..introspection.tasks import start_task
 from ..journal.connection import AccessDenied, Answer, Cluster, Connection, Transport, rejection
@@ -40,7 +39,7 @@ from ..serialization.arguments import (
 )
 from ..steps.branches import Branch
 from .child_calls import ChildCall
-from .requests import Call, check_gid, message_fields
+from .requests import Call, check_gid, encode_event, message_fields
 from .results import Results
 
 Value = TypeVar("Value")
@@ -199,7 +198,7 @@ class ServiceClient:
     # --- other requests -------------------------------------------------------------------------------------
 
     async def send_event(self, gid: str, event: str, value: Any) -> Ack:
-        return await self._send(gid, "send", {"event": event, "data": to_json(value, "an event", Any)})
+        return await self._send(gid, "send", {"event": event, "data": encode_event(value)})
 
     async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
         if message_id is None and isinstance(current_caller(), Branch):

@@ -57,7 +57,9 @@ class Environment(Protocol):
     async def listen(self, thread: Future[Result]) -> Result:
         """Wait for the next message from the thread of a blocking workflow function."""
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
+    async def post(
+        self, url: str, params: Mapping[str, str], payload: str, timeout_s: float, headers: Mapping[str, str]
+    ) -> Reply:
         """Call a participant once, without retries."""
 
     def stop_steps(self) -> None:

@@ -44,8 +44,10 @@ class RealEnvironment:
         """Wait for the thread's message. The shield keeps its future open if this task is cancelled."""
         return await asyncio.shield(asyncio.wrap_future(thread))
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
-        return await self._nodes.call(url, params, payload, timeout_s, self._keys)
+    async def post(
+        self, url: str, params: Mapping[str, str], payload: str, timeout_s: float, headers: Mapping[str, str]
+    ) -> Reply:
+        return await self._nodes.call(url, params, payload, timeout_s, self._keys, headers)
 
     def stop_steps(self) -> None:
         self.threads.close()

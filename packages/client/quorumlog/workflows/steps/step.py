@@ -30,6 +30,8 @@ from .invocations import Invocation
 
 KIND: Final = "workflow"
 """The `trans_type` that participants and barriers get."""
+RERUN: Final = "run again by an operator"
+"""The `reason` of a compensation without a rollback. Any other is read from the journal."""
 
 
 class Step(NamedTuple):
@@ -98,13 +100,15 @@ class Step(NamedTuple):
         def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
             barrier = self._barrier(entry, "compensate", action_done=is_done)()
             kept = arguments_of_undo(function, undo, invocation.arguments_for(undo))
+            rollback = self.execution.replay.rollback
+            reason = RERUN if rollback is None else rollback.data
 
             def named(late_result: str) -> dict[str, Any]:
-                if not wants_result(undo):
-                    return {}
-                return {
-                    "result": decode_result(data if is_done else late_result, undo_result_type(undo, returns))
-                }
+                keywords: dict[str, Any] = {"reason": reason} if _wants_reason(undo) else {}
+                if wants_result(undo):
+                    result = data if is_done else late_result
+                    keywords["result"] = decode_result(result, undo_result_type(undo, returns))
+                return keywords
 
             def in_transaction(handle: Any) -> Any:
                 return undo(handle, *kept, **named(barrier.action_result))
@@ -143,12 +147,14 @@ class Step(NamedTuple):
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
             params = self._parameters(entry, op, action_done=action_done)
-            reply = await self.execution.environment.post(url, params, content, timeout_s)
+            assert self.execution.definition is not None
+            headers = self.execution.definition.headers.headers_for(url)
+            reply = await self.execution.environment.post(url, params, content, timeout_s, headers)
             found = reply.verdict
             if found == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
             if found != "SUCCESS":
-                text = redact(message_of(reply), secrets_of({}, [url]))
+                text = redact(message_of(reply), secrets_of(headers, [url]))
                 if found == "FAILURE":
                     raise Refused(text)
                 kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
@@ -174,7 +180,8 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
     """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
-    keywords = ("result",) if is_undo and wants_result(function) else ()
+    keywords = ["result"] if is_undo and wants_result(function) else []
+    keywords += ["reason"] if is_undo and _wants_reason(function) else []
     try:
         parameters_of(function, follow_wrapped=False).check(len(arguments), keywords)
     except TypeError as error:
@@ -197,6 +204,12 @@ def arguments_of_undo(
 def wants_result(undo: Callable[..., object]) -> bool:
     parameter = signature_of(undo).parameters.get("result")
     return parameter is not None and parameter.kind is parameter.KEYWORD_ONLY
+
+
+def _wants_reason(undo: Callable[..., object]) -> bool:
+    """A `reason` with a default is the program's own, such as one that a `partial` has bound."""
+    found = signature_of(undo).parameters.get("reason")
+    return found is not None and found.kind is found.KEYWORD_ONLY and found.default is found.empty
 
 
 def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:

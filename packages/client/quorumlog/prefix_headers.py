@@ -1,0 +1,64 @@
+"""HTTP headers, such as `Authorization`, that a relay or a worker sends only to some URLs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, TypeAlias
+from urllib.parse import unquote
+
+from ._protocol.headers import check_headers
+from .http import split_url
+
+Headers: TypeAlias = Mapping[str, Mapping[str, str]]
+"""HTTP headers by the URL prefix that gets them."""
+
+_DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
+
+
+class PrefixHeaders:
+    """Chooses the headers for a URL."""
+
+    def __init__(self, given: Headers) -> None:
+        """Raises ValueError, whose text quotes none of them."""
+        if not _is_mapping_of(given, Mapping) or not all(
+            _is_mapping_of(each, str) for each in given.values()
+        ):
+            raise ValueError('the headers must be like {"https://HOST/PATH": {"NAME": "VALUE"}}')
+        for number, (prefix, fields) in enumerate(given.items(), 1):
+            try:
+                _check(prefix, fields)
+            except ValueError as error:
+                raise ValueError(f"destination {number} of the headers: {error}") from None
+        self._by_prefix = {_normalized(prefix): dict(fields) for prefix, fields in given.items()}
+
+    def headers_for(self, url: str) -> Mapping[str, str]:
+        """Return the headers of the longest prefix with the same scheme, host, port and leading segments."""
+        target = _normalized(url)
+        if _DOT_SEGMENT.search(unquote(target)):  # the server may resolve it to any other path
+            return {}
+        prefix = max(filter(target.startswith, self._by_prefix), key=len, default=None)
+        return {} if prefix is None else self._by_prefix[prefix]
+
+
+def _is_mapping_of(value: object, kind: type) -> bool:
+    return isinstance(value, Mapping) and all(
+        isinstance(name, str) and isinstance(each, kind) for name, each in value.items()
+    )
+
+
+def _check(prefix: str, fields: Mapping[str, str]) -> None:
+    try:
+        _normalized(prefix)
+    except ValueError:
+        raise ValueError("it must be an http:// or https:// URL without a password") from None
+    if "?" in prefix or "#" in prefix:
+        raise ValueError("it must have no query and no fragment")
+    check_headers(fields, "its headers")
+
+
+def _normalized(url: str) -> str:
+    """Return a URL with an explicit port, without its query, and with one slash at the end."""
+    parts = split_url(url)
+    port = parts.port or (443 if parts.scheme == "https" else 80)
+    return f"{parts.scheme}://{parts.hostname}:{port}{parts.path.rstrip('/')}/"
