@@ -289,9 +289,8 @@ class Workflows:
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
-            headers: HTTP headers for the calls of `run.post`, by URL prefix, such as
-                `{"https://stock.example": {"Authorization": "Bearer ..."}}`. They are never stored or logged.
-                None by default.
+            headers: HTTP headers for `run.post` by URL prefix, which are never stored or logged. For example
+                `{"https://stock.example": {"Authorization": "Bearer ..."}}`. None by default.
             grace_s: How long running steps get to finish when the worker shuts down. Defaults to 3 seconds.
             running_max: While this many of its workflows are working, and not just waiting, the worker takes
                 no more from the cluster. It still runs those that it starts itself. Defaults to 1,000.
@@ -302,8 +301,7 @@ class Workflows:
                 default, None, leaves it as it is; at first, values are shown.
 
         Raises:
-            ValueError: `patience_s` is less than 2, another number is out of range, or a secret or a header
-                is malformed.
+            ValueError: A number is out of range, or a secret or a header is malformed.
         """
         if patience_s < 2 * HEARTBEAT_INTERVAL_S:
             raise ValueError(
@@ -318,11 +316,9 @@ class Workflows:
         self._hide_values: dict[str, bool] = {}
         self._settings = self._settings._replace(hide_values=self._hide_values)
         self._set_hidden("", hide_values)
-        self._urls, self._token = urls, token
+        self._urls, self._token, self._tls = urls, token, TlsFiles(cacert, cert, key)
         configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
-        self._secrets = signing_secret
-        self._headers = PrefixHeaders({} if headers is None else headers)
-        self._tls = TlsFiles(cacert, cert, key)
+        self._secrets, self._headers = signing_secret, PrefixHeaders({} if headers is None else headers)
         self._worker: Worker | None = None
         self._transport: Transport | None = None
         self._end = asyncio.Lock()
