@@ -98,9 +98,11 @@ def test_modules_of_a_service_may_have_the_names_of_the_server(tmp_path):
     assert output_of(sys.executable, "-c", USE, cwd=tmp_path) == "saga\n"
 
 
-def test_without_the_server_it_has_two_commands(python_without_server):
+def test_without_the_server_it_has_three_commands(python_without_server):
     assert "CREATE TABLE" in python_without_server("-m", "quorumlog", "tables", "sqlite").stdout
     assert "quorumlog outbox relay" in python_without_server("-m", "quorumlog", "outbox", "--help").stdout
+    checked = python_without_server("-m", "quorumlog", "check-deploy", "json:loads")
+    assert "json:loads is a function, and not the service's Workflows" in checked.stderr
     refused = python_without_server("-m", "quorumlog", "serve")
     assert (refused.returncode, "in a clone" in refused.stderr) == (1, True)
 

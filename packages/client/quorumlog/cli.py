@@ -9,10 +9,12 @@ from importlib import import_module
 from importlib.util import find_spec
 
 _WITHOUT_SERVER = """\
-quorumlog: only the library for services is installed, and it has two commands:
-  python -m quorumlog outbox    relay messages from a service's transactional outbox
-  python -m quorumlog tables    print the DDL of the library's tables, for a service's migrations
+quorumlog: only the library for services is installed, and it has three commands:
+  python -m quorumlog outbox        relay messages from a service's transactional outbox
+  python -m quorumlog tables        print the DDL of the library's tables, for a service's migrations
+  python -m quorumlog check-deploy  list the open workflows that a service's new code would halt
 The others come with the server. To install it, run `pip install .` in a clone of quorumlog's repository."""
+_PACKAGES = {"outbox": "outbox", "tables": "tables", "check-deploy": "deploy_check"}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -22,7 +24,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         return run_command(argv)
     arguments = list(sys.argv[1:] if argv is None else argv)
-    if arguments[:1] not in (["outbox"], ["tables"]):
+    if not arguments or arguments[0] not in _PACKAGES:
         print(_WITHOUT_SERVER, file=sys.stderr)
         return 1
     name, *rest = arguments
@@ -30,5 +32,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         # With PYTHONUNBUFFERED, Python drops the rest of a short write, and reports nothing.
         buffered = io.BufferedWriter(io.FileIO(given.fileno(), "w", closefd=False))
         sys.stdout = io.TextIOWrapper(buffered, given.encoding, given.errors, line_buffering=True)
-    status: int = import_module(f".{name}.command", __package__).main(rest, f"python -m quorumlog {name}")
+    command = import_module(f".{_PACKAGES[name]}.command", __package__)
+    status: int = command.main(rest, f"python -m quorumlog {name}")
     return status

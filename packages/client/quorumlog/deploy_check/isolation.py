@@ -1,0 +1,95 @@
+"""Keeps the workers and clients that a service's own code uses from having any effect in a replayer.
+
+A module may open its worker when it is imported, and a function may call another workflow. So in this process
+no worker starts, and all clients only read. The classes are patched, since their instances are the service's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextvars import Context, copy_context
+from functools import cache
+from typing import Any, Final, NoReturn
+
+from ..errors import Rejected, TransactionError, WorkflowNotFound
+from ..workflows import SyncWorkflows, WorkflowClient, Workflows
+from ..workflows.calls.requests import Call
+from ..workflows.calls.service_client import ServiceClient
+from ..workflows.journal.connection import AccessDenied, Answer, HttpTransport
+from .dry_run import CURRENT
+from .freezing import forever
+from .journals import ReadOnlyTransport
+
+OPENED_IN: Final[dict[str, Context]] = {}
+"""For each service whose worker was opened: the context that its workflows would have."""
+
+
+def isolate() -> None:
+    """Call this before the service is imported."""
+    patches: list[tuple[type, str, object]] = [
+        (Workflows, "open", _note_context),
+        (Workflows, "serve", _refuse_to_serve),
+        (SyncWorkflows, "serve", _refuse_to_serve),
+        (Workflows, "worker", property(lambda flows: _reader_of(flows, asyncio.get_running_loop()))),
+        (WorkflowClient, "client", property(lambda client: _reader_of(client, asyncio.get_running_loop()))),
+    ]
+    for owner, name, replacement in patches:
+        setattr(owner, name, replacement)
+
+
+def transport_of(flows: Workflows) -> ReadOnlyTransport:
+    """Return a transport with the addresses, the token and the certificates of a worker."""
+    return ReadOnlyTransport(HttpTransport(flows._urls, flows._token, flows._settings.patience_s, flows._tls))
+
+
+async def _note_context(flows: Workflows, *_: object) -> None:
+    OPENED_IN[flows._settings.service] = copy_context()
+
+
+def _refuse_to_serve(_: object) -> NoReturn:
+    raise RuntimeError('it calls `serve` when it is imported. Put that under `if __name__ == "__main__":`')
+
+
+@cache
+def _reader_of(owner: Workflows | WorkflowClient, loop: asyncio.AbstractEventLoop) -> _Reader:
+    if isinstance(owner, Workflows):
+        return _Reader(owner._settings.service, transport_of(owner), owner._settings.cluster, Context())
+    return _Reader(owner.name, ReadOnlyTransport(owner._transport), owner._cluster, Context())
+
+
+class _Reader(ServiceClient):
+    """Answers a call of another workflow if a read can, and otherwise lets the caller wait forever."""
+
+    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
+        try:
+            return await self.ask(call.gid, {"do": "result"})
+        except WorkflowNotFound:
+            await _withhold(f"start a workflow of {call.name}")
+
+    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
+        await _withhold("cancel another workflow" if route == "cancel" else "send to another workflow")
+
+    async def wait(self, gid: str) -> NoReturn:
+        await _withhold("wait for the end of another workflow")
+
+    async def ask(self, gid: str, command: Mapping[str, Any]) -> Answer:
+        read, run = super().ask(gid, {"do": command["do"]}), CURRENT.get()
+        if run is None:
+            return await read
+        run.reads += 1
+        try:
+            return await read
+        except TransactionError as error:
+            if isinstance(error, Rejected) and not isinstance(error, AccessDenied):
+                raise
+            run.give_up(f"it asks about another workflow, and gets no answer: {error}")
+            await forever()
+        finally:
+            run.reads -= 1
+
+
+async def _withhold(call: str) -> NoReturn:
+    if (run := CURRENT.get()) is None:
+        raise RuntimeError(f"it would {call} when it is imported, and the check writes nothing")
+    await run.withhold(call)

@@ -1,0 +1,197 @@
+"""A child process that imports the service, and replays its workflows one after the other.
+
+It writes one JSON object per line to the command, which `event` tells apart:
+
+    loaded     the service is imported
+    listed     how many open workflows the service has
+    begun      a replay begins
+    judged     the verdict on a workflow
+    stuck      the same for a replay that has made no progress. The process then ends
+    finished   no workflow is left
+    failed     the check cannot go on
+
+It also ends without any of the last three once it holds too much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import json
+import logging
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Coroutine
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any, Final, NoReturn, TextIO, TypeVar
+
+from .._protocol.entries import FORMAT
+from ..databases.sources import import_object
+from ..workflows import SyncWorkflows, Workflows
+from ..workflows.journal.connection import Answer
+from ..workflows.serialization.refusals import describe_bug
+from . import places
+from .dry_run import DryConnection, DryRun
+from .freezing import FreezingLoop
+from .isolation import OPENED_IN, isolate, transport_of
+from .journals import read_page, with_whole_journal
+from .verdicts import CheckFailed, Job, Verdict
+
+Result = TypeVar("Result")
+
+WORKFLOWS_MAX: Final = 2_000
+ENTRIES_MAX: Final = 50_000
+DATA_BYTES_MAX: Final = 32 << 20
+THREADS_MAX: Final = 500
+"""A replayer takes no further workflow once it holds this much. A blocking function keeps its thread."""
+SILENCE_S_MAX: Final = 120.0
+"""The longest wait for the import or for the coordinator. It also ends code that never releases the GIL."""
+
+
+def main() -> NoReturn:
+    """Do the `Job` in the first argument. The process ends without any cleanup, whatever happens."""
+    try:
+        events = os.fdopen(os.dup(1), "w")
+        os.dup2(2, 1)  # the service may print
+        job, sys.argv[1:] = Job(*json.loads(sys.argv[1])), []
+        try:
+            _Replayer(job, events).run()
+        except CheckFailed as error:
+            _tell(events, "failed", text=str(error), is_usage=error.is_usage)
+        sys.stdout.flush()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(0)
+
+
+def _tell(events: TextIO, event: str, **fields: object) -> None:
+    events.write(json.dumps({"event": event, **fields}) + "\n")
+    events.flush()
+
+
+def _load(job: Job) -> Workflows:
+    """Import the service. Raises CheckFailed."""
+    isolate()
+    try:
+        found = import_object(job.target)
+    except (Exception, SystemExit) as error:
+        traceback.print_exc()
+        file, line = places.place_in(None, [places.of_error(error)])
+        where = f" ({file}:{line})" if file else ""
+        raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage=True) from None
+    flows = found._flows if isinstance(found, SyncWorkflows) else found
+    if not isinstance(flows, Workflows):
+        expected = "the service's Workflows or SyncWorkflows"
+        raise CheckFailed(f"{job.target} is a {type(found).__name__}, and not {expected}", is_usage=True)
+    if unknown := [name for name in job.functions if name not in flows._functions]:
+        raise CheckFailed(f"{job.target} has no workflow called {unknown[0]}", is_usage=True)
+    # Journals name the module of a worker that runs as a script `__main__`.
+    sys.modules["__main__"] = sys.modules[job.target.partition(":")[0]]
+    for variable, value in OPENED_IN.get(flows._settings.service, {}).items():
+        variable.set(value)
+    logging.getLogger(
+        "quorumlog.workflows"
+    ).disabled = True  # `run.logger` would report what has not happened
+    return flows
+
+
+class _Replayer:
+    """Runs in the main thread, which stays free to notice a replay that hangs."""
+
+    def __init__(self, job: Job, events: TextIO) -> None:
+        self._job, self._events = job, events
+        _expect_progress(SILENCE_S_MAX)
+        flows = _load(job)
+        self._settings = flows._settings
+        try:
+            self._connection = DryConnection(transport_of(flows), self._settings.service)
+        except (OSError, ValueError) as error:
+            raise CheckFailed(f"the settings of the coordinator: {error}", is_usage=True) from None
+        self._loop = FreezingLoop()
+        self._frozen: list[tuple[DryRun, asyncio.Task[None]]] = []
+        self._entries = self._bytes = 0
+        _tell(events, "loaded", service=self._settings.service)
+
+    @property
+    def _is_full(self) -> bool:
+        has_large_journals = self._entries >= ENTRIES_MAX or self._bytes >= DATA_BYTES_MAX
+        return (
+            has_large_journals or len(self._frozen) >= WORKFLOWS_MAX or threading.active_count() > THREADS_MAX
+        )
+
+    def run(self) -> None:
+        """Raises CheckFailed."""
+        page = self._wait(read_page(self._connection, after=self._job.after))
+        _tell(self._events, "listed", count=page["count"], in_use=page["in_use"])
+        while page["workflows"]:
+            for workflow in page["workflows"]:
+                names = {"gid": workflow["gid"], "function": workflow.get("function", "")}
+                try:
+                    _tell(self._events, "judged", **names, verdict=self._judge(workflow))
+                except _Stuck as stuck:
+                    _tell(self._events, "stuck", **names, verdict=stuck.args[0])
+                    return
+                if self._frozen and self._is_full:
+                    return
+            page = self._wait(read_page(self._connection, after=page["workflows"][-1]["gid"]))
+        _tell(self._events, "finished")
+
+    def _judge(self, workflow: Answer) -> Verdict:
+        job = self._job
+        if workflow["is"] == "claimed":
+            if job.functions and workflow["function"] not in job.functions:
+                return Verdict("left_out")
+            if workflow["function"] in job.abandoned:
+                return Verdict("unchecked", "it was skipped, since others of its function hang or crash")
+            if len(workflow["entries"]) < workflow["length"]:
+                workflow = self._wait(with_whole_journal(self._connection, workflow))
+        if workflow["is"] == "over":
+            return Verdict("left_out")
+        if workflow["is"] != "claimed":
+            return Verdict("unchecked", workflow["error"])
+        if workflow["format"] > FORMAT:
+            return Verdict("would_halt", "a later release of the library has written its journal")
+        verdict = self._replay(workflow)
+        if workflow["halted"] and verdict.kind == "would_halt":
+            return verdict._replace(kind="halted")
+        if workflow["halted"] and verdict.kind == "passed":
+            return Verdict("halted", "its journal replays with this code")
+        return verdict
+
+    def _replay(self, workflow: Answer) -> Verdict:
+        async def begin() -> DryRun:
+            run = DryRun(workflow, self._connection, self._settings)
+            self._frozen.append((run, asyncio.create_task(run.judge(), context=copy_context())))
+            return run
+
+        _tell(self._events, "begun", gid=workflow["gid"], function=workflow["function"])
+        self._entries += workflow["length"]
+        self._bytes += len(workflow["arguments"]) + sum(
+            len(each.get("data", "")) for each in workflow["entries"]
+        )
+        timeout_s, position = self._job.timeout_s, 0
+        begun = asyncio.run_coroutine_threadsafe(begin(), self._loop)
+        while True:
+            _expect_progress(timeout_s + SILENCE_S_MAX)
+            run = begun.result()
+            with suppress(TimeoutError):
+                return run.verdict.result(timeout_s)
+            if position == (position := run.position):
+                raise _Stuck(run.timed_out(timeout_s))
+
+    def _wait(self, request: Coroutine[Any, Any, Result]) -> Result:
+        _expect_progress(SILENCE_S_MAX)
+        return asyncio.run_coroutine_threadsafe(request, self._loop).result()
+
+
+class _Stuck(Exception):
+    """A replay has made no progress. Its argument is the `Verdict`."""
+
+
+def _expect_progress(seconds: float) -> None:
+    """End the process unless this is called again in time."""
+    faulthandler.dump_traceback_later(seconds, exit=True, file=2)

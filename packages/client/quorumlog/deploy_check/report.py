@@ -1,0 +1,145 @@
+"""Collects the verdicts of a check, groups them by cause, and shows them and the progress."""
+
+from __future__ import annotations
+
+import os
+import sys
+import textwrap
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from .._protocol.holds import DIFFERS
+from .verdicts import Kind, Verdict
+
+EXAMPLES_MAX: Final = 3
+"""The ids that the table shows of each group. JSON has all."""
+TERMINAL_INTERVAL_S: Final = 0.1
+LOG_INTERVAL_S: Final = 5.0
+"""How often the progress is shown on a terminal, and elsewhere."""
+
+_LABELS: Final[Mapping[Kind, str]] = {
+    "would_halt": "would halt",
+    "unchecked": "not checked",
+    "at_risk": "at risk",
+    "halted": "already halted",
+    "passed": "passed",
+}
+"""In the order of the output."""
+
+
+class _Group(NamedTuple):
+    """Workflows with the same cause at the same line."""
+
+    function: str
+    verdict: Verdict
+    """That of the first."""
+    ids: list[str]
+
+
+class Report:
+    def __init__(self) -> None:
+        self.service = ""
+        self.is_in_use = False
+        """Whether the cluster has workers, schedules or open workflows of the service."""
+        self.counts: Counter[Kind] = Counter()
+        self.error = ""
+        """Why the check is incomplete, if it is."""
+        self._groups: dict[tuple[str, Verdict], _Group] = {}
+        self._expected: int | None = None
+        self._is_terminal = sys.stderr.isatty()
+        self._shown_s = time.monotonic()
+
+    @property
+    def checked(self) -> int:
+        return self.counts.total() - self.counts["left_out"]
+
+    def begin(self, count: int, *, is_in_use: bool) -> None:
+        if self._expected is None:
+            self._expected, self.is_in_use = count, is_in_use
+            self._show_progress()
+
+    def add(self, gid: str, function: str, verdict: Verdict) -> None:
+        self.counts[verdict.kind] += 1
+        if verdict.cause:
+            key = function, verdict._replace(cause=_without_values(verdict.cause, gid))
+            self._groups.setdefault(key, _Group(function, verdict, [])).ids.append(gid)
+        if time.monotonic() >= self._shown_s + (TERMINAL_INTERVAL_S if self._is_terminal else LOG_INTERVAL_S):
+            self._show_progress()
+
+    def _show_progress(self) -> None:
+        done, self._shown_s = self.counts.total(), time.monotonic()
+        text = (
+            f"replaying {printable(self.service)}: {done:,} of {max(done, self._expected or 0):,} workflows"
+        )
+        sys.stderr.write(f"\r{text}" if self._is_terminal else f"{text}\n")
+        sys.stderr.flush()
+
+    def end_progress(self) -> None:
+        if self._is_terminal and self._expected is not None:
+            sys.stderr.write("\r\x1b[K")
+            sys.stderr.flush()
+
+    def _sorted_groups(self) -> list[_Group]:
+        return sorted(
+            self._groups.values(), key=lambda each: ([*_LABELS].index(each.verdict.kind), -len(each.ids))
+        )
+
+    def as_json(self) -> dict[str, Any]:
+        groups = [
+            {
+                "verdict": verdict.kind,
+                "function": function,
+                "cause": verdict.cause,
+                "file": _relative(verdict.file) or None,
+                "line": verdict.line or None,
+                "ids": ids,
+            }
+            for function, verdict, ids in self._sorted_groups()
+        ]
+        counts = {kind: self.counts[kind] for kind in _LABELS}
+        return {
+            "service": self.service or None,
+            "counts": counts,
+            "groups": groups,
+            "error": self.error or None,
+        }
+
+    def as_text(self) -> str:
+        """Return a table with a row for each group and its cause below that, and then a summary."""
+        groups, rows = self._sorted_groups(), [["VERDICT", "COUNT", "FUNCTION", "PLACE", "WORKFLOWS"]]
+        for function, verdict, ids in groups:
+            place = verdict.file and f"{_relative(verdict.file)}:{verdict.line}"
+            examples = " ".join(ids[:EXAMPLES_MAX]) + " ..." * (len(ids) > EXAMPLES_MAX)
+            cells = _LABELS[verdict.kind], f"{len(ids):,}", function, place, examples
+            rows.append([printable(cell) or "-" for cell in cells])
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        for index, group in enumerate(groups, 1):
+            lines[index] += "\n" + _indented(printable(group.verdict.cause))
+        counts = ", ".join(
+            f"{self.counts[kind]:,} {text}" for kind, text in _LABELS.items() if self.counts[kind]
+        )
+        summary = f"{printable(self.service)}: {counts or 'no open workflows'}"
+        summary += ", before the check was cut short" * bool(self.error)
+        return "\n".join([*lines, "", summary] if groups else [summary]) + "\n"
+
+
+def printable(text: str) -> str:
+    """Return a text as one line without control characters."""
+    return " ".join("".join(each if each.isprintable() else " " for each in text).split())
+
+
+def _without_values(cause: str, gid: str) -> str:
+    """Return what the causes of a group share. Values follow the first colon after a cause's prefix."""
+    text = cause.removeprefix(f"{DIFFERS}: ").removeprefix("nondeterminism: ")
+    return text.partition(": ")[0].replace(f" {gid} ", " ")
+
+
+def _indented(text: str) -> str:
+    return textwrap.indent(textwrap.fill(text, 106, break_long_words=False, break_on_hyphens=False), "    ")
+
+
+def _relative(file: str) -> str:
+    return file.removeprefix(os.getcwd() + os.sep)
