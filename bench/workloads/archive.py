@@ -31,6 +31,7 @@ from kvstore.snapshots.backup import SnapshotReader
 from quorumlog_cli.bench.cpu import cpu_s
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_server.archive import replay
+from quorumlog_server.archive.files import list_files
 from quorumlog_server.archive.survey import Survey
 from tests.support.cluster.cluster import LocalCluster, command_of
 
@@ -158,7 +159,7 @@ def _restore(directory: Path, acknowledged: dict[int, float]) -> Report:
         if stage == "replaying":
             replaying.append((time.monotonic(), time.process_time()))
 
-    began_s, survey = time.monotonic(), Survey(str(directory))
+    began_s, survey = time.monotonic(), Survey(list_files(str(directory)))
     if survey.plan is None or any(span.follows_gap for span in survey.spans[1:]):
         raise DriverError(f"the archive has a gap: {directory.with_suffix('.log').read_text()}")
     with (

@@ -8,10 +8,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ArchiveLogRequest(_message.Message):
-    __slots__ = ("after",)
+    __slots__ = ("after", "is_up_to_date")
     AFTER_FIELD_NUMBER: _ClassVar[int]
+    IS_UP_TO_DATE_FIELD_NUMBER: _ClassVar[int]
     after: int
-    def __init__(self, after: _Optional[int] = ...) -> None: ...
+    is_up_to_date: bool
+    def __init__(self, after: _Optional[int] = ..., is_up_to_date: _Optional[bool] = ...) -> None: ...
 
 class ArchiveLogResponse(_message.Message):
     __slots__ = ("header", "origin", "record")
@@ -36,12 +38,14 @@ class ArchiveBaseResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ArchiveHeader, _Mapping]] = ..., chunk: _Optional[bytes] = ...) -> None: ...
 
 class ArchiveOrigin(_message.Message):
-    __slots__ = ("cluster_id", "members")
+    __slots__ = ("cluster_id", "members", "parent_cluster_id")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    PARENT_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[ArchiveMember]
-    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ArchiveMember, _Mapping]]] = ...) -> None: ...
+    parent_cluster_id: int
+    def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[ArchiveMember, _Mapping]]] = ..., parent_cluster_id: _Optional[int] = ...) -> None: ...
 
 class ArchiveMember(_message.Message):
     __slots__ = ("id", "incarnation")
@@ -52,7 +56,7 @@ class ArchiveMember(_message.Message):
     def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class ArchiveHeader(_message.Message):
-    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from", "ack_policy")
+    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from", "ack_policy", "directory_id", "first_number")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +64,8 @@ class ArchiveHeader(_message.Message):
     REVISION_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FROM_FIELD_NUMBER: _ClassVar[int]
     ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
+    DIRECTORY_ID_FIELD_NUMBER: _ClassVar[int]
+    FIRST_NUMBER_FIELD_NUMBER: _ClassVar[int]
     version: int
     origin: ArchiveOrigin
     index: int
@@ -67,7 +73,9 @@ class ArchiveHeader(_message.Message):
     revision: int
     restored_from: bytes
     ack_policy: str
-    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ..., ack_policy: _Optional[str] = ...) -> None: ...
+    directory_id: int
+    first_number: int
+    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ..., ack_policy: _Optional[str] = ..., directory_id: _Optional[int] = ..., first_number: _Optional[int] = ...) -> None: ...
 
 class ArchiveRecord(_message.Message):
     __slots__ = ("commands", "index", "revision", "time_ms", "ack_policy")

@@ -56,7 +56,7 @@ class CheckedCommand(_message.Message):
     def __init__(self, auth_revision: _Optional[int] = ..., command: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., range_start: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "shortage", "room_bytes", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "room_until_aside_bytes", "is_collecting", "knows_journals", "predates_value_files", "supports_stepping_aside", "packing")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "shortage", "room_bytes", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "room_until_aside_bytes", "is_collecting", "parent_cluster_id", "knows_journals", "predates_value_files", "supports_stepping_aside", "packing")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,7 @@ class PublishRequest(_message.Message):
     JOURNAL_FORMAT_FIELD_NUMBER: _ClassVar[int]
     ROOM_UNTIL_ASIDE_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_COLLECTING_FIELD_NUMBER: _ClassVar[int]
+    PARENT_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWS_JOURNALS_FIELD_NUMBER: _ClassVar[int]
     PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
@@ -95,11 +96,12 @@ class PublishRequest(_message.Message):
     journal_format: int
     room_until_aside_bytes: int
     is_collecting: bool
+    parent_cluster_id: int
     knows_journals: bool
     predates_value_files: bool
     supports_stepping_aside: bool
     packing: Packing
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., room_until_aside_bytes: _Optional[int] = ..., is_collecting: _Optional[bool] = ..., knows_journals: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., supports_stepping_aside: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ...) -> None: ...
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., room_until_aside_bytes: _Optional[int] = ..., is_collecting: _Optional[bool] = ..., parent_cluster_id: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., supports_stepping_aside: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ...) -> None: ...
 
 class FormatCommand(_message.Message):
     __slots__ = ()

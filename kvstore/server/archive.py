@@ -51,6 +51,8 @@ class ArchiveService:
         context = self._context
         context.admit(call, for_learners=True)
         await context.read_barrier(call)
+        if request.is_up_to_date:
+            context.last_archived_unix_s = time.time()
         record = ArchiveRecord(
             index=context.store.applied_index,
             revision=context.store.revision,
@@ -104,8 +106,11 @@ class ArchiveService:
             self._bases -= 1
 
     def _origin(self) -> ArchiveOrigin:
-        replica = self._context.replica
-        origin = ArchiveOrigin(cluster_id=replica.cluster_id)
+        context, replica = self._context, self._context.replica
+        # A member that has joined later knows the parent only from the records of the first ones.
+        published = (each.parent_cluster_id for each in context.store.published_members().values())
+        parent = context.restored_from[0] or max(published, default=0)
+        origin = ArchiveOrigin(cluster_id=replica.cluster_id, parent_cluster_id=parent)
         for node_id, member in sorted(replica.members.items()):
             if member.incarnation:
                 origin.members.add(id=node_id, incarnation=member.incarnation)

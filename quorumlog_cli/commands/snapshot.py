@@ -6,7 +6,7 @@ import argparse
 import os
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from quorumlog_cli.commands import snapshot_archive
@@ -40,12 +40,13 @@ If its state is damaged and no other member is left, add --salvage. That saves t
 key that is intact, with the leases, users and roles but without the history, and lists what is lost.
 
 With --from, save a moment of the archive that `quorumlog snapshot follow` keeps, without asking the cluster.
-That needs space for a temporary copy of the state next to FILE.
+That needs space next to FILE for a temporary copy of the state, and for about as much garbage.
 """
 _STATUS_HELP = """\
 Read FILE to its end, verify every checksum, and print what it holds. This needs no cluster.
 FILE may also be one that `etcdctl snapshot save` took from quorumlog or from etcd.
-If FILE is the directory of `quorumlog snapshot follow`, list the spans that it can restore, and its gaps.
+If FILE is the directory of `quorumlog snapshot follow`, list the spans that its newest archive can restore,
+and the gaps.
 Exit status 2: FILE is not a complete snapshot, or the archive is damaged or cannot restore its newest writes.
 """
 _RESTORE_HELP = """\
@@ -203,7 +204,7 @@ def run_save(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import RequestRefused
 
-        with _part_file(path) as part:
+        with _part_file(args) as part:
             try:
                 await _receive(client, part.file)
                 summary = _verify(part.file)
@@ -225,15 +226,20 @@ def run_save(args: argparse.Namespace) -> Exit:
     return run(args, action, is_write=False)
 
 
-def _part_file(path: str) -> PartFile:
+@contextmanager
+def _part_file(args: argparse.Namespace) -> Iterator[PartFile]:
+    """Begin to write FILE. Neither an error nor a signal leaves anything behind."""
+    from quorumlog_cli.console.signals import exiting_on_interrupt
     from quorumlog_server.files.part_file import PartFile, PartFileBusy
 
     try:
-        return PartFile(path)
+        part = PartFile(args.file)
     except PartFileBusy as error:
         raise UsageError(str(error)) from None
     except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror or error}") from None
+        raise UsageError(f"cannot write {args.file}: {error.strerror or error}") from None
+    with part, exiting_on_interrupt(f"quorumlog {args.command}", part.clean_up):
+        yield part
 
 
 def _save_stopped(args: argparse.Namespace) -> Exit:
@@ -243,11 +249,11 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
     from raft import StorageError
 
     path: str = args.file
-    directory, name = os.path.split(os.path.abspath(path))
-    with _part_file(path) as part:
+    with _part_file(args) as part:
         try:
+            scratch = part.scratch_directory()
             held = stopped_member(
-                args.data_dir, f"{name}.", directory, has_log=not args.without_log, salvages=args.salvage
+                args.data_dir, "member-", scratch, has_log=not args.without_log, salvages=args.salvage
             )
             with held as stopped:
                 stopped.member.save(part.file, stopped.ack_policy())
@@ -279,9 +285,9 @@ def _save_archived(args: argparse.Namespace) -> Exit:
     from quorumlog_server.archive.files import ArchiveRefused
 
     path: str = args.file
-    with _part_file(path) as part:
+    with _part_file(args) as part:
         try:
-            warnings = snapshot_archive.save_moment(args, part.file)
+            saved = snapshot_archive.save_moment(args, part)
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except ArchiveRefused as error:
@@ -290,12 +296,20 @@ def _save_archived(args: argparse.Namespace) -> Exit:
         except OSError as error:
             complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
             return Exit.AFTERWARDS
-    _warn(args, warnings)
+    _warn(args, saved.warnings)
 
     def show(output: Output) -> None:
+        header = summary.header
+        if output.is_json:
+            fields = {"archive": saved.archive, "has_later_writes": saved.has_later_writes}
+            output.json({"file": path, **_summary_json(summary, None), **fields})
+            return
         _print_saved(output, path, summary)
-        if not output.is_json and args.revision is None:
-            output.line(f"it has the state of {snapshot_archive.time_text(summary.header.time_ms)}")
+        if args.revision is None:
+            later = f", and later writes up to revision {header.revision}" if saved.has_later_writes else ""
+            output.line(f"it has the state of {snapshot_archive.time_text(header.time_ms)}{later}")
+        if saved.is_one_of_several:
+            output.line(f"it is from archive {saved.archive}, of cluster {header.cluster_id:x}")
 
     return print_locally(args, show, default_output="simple")
 
@@ -609,7 +623,7 @@ def run_export(args: argparse.Namespace) -> Exit:
     if is_same_file(args.backup, path) or is_same_file(args.backup, path + SUFFIX):
         raise UsageError(f"writing {path} would destroy {args.backup}: choose another name")
     _check_target(path, replaces=args.force)
-    with open_backup(args.backup) as backup, _part_file(path) as part:
+    with open_backup(args.backup) as backup, _part_file(args) as part:
         try:
             if is_from_etcd(backup):
                 raise UsageError(f"{args.backup} is a snapshot of etcd already")

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import argparse
 import math
-import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.text import durations
 from quorumlog_cli.console.arguments import add_command, count
@@ -20,7 +19,10 @@ from quorumlog_cli.console.runner import print_locally, run
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.snapshots.progress import OnProgress
+    from quorumlog_server.archive.catalog import Archive
     from quorumlog_server.archive.survey import Moment, Survey, Target
+    from quorumlog_server.files.part_file import PartFile
 
 _FOLLOW_HELP = """\
 Keep a continuous backup of the cluster in the directory DIR, until this command is stopped. This archive has
@@ -29,6 +31,9 @@ moment of it into an ordinary backup, and `quorumlog snapshot status DIR` verifi
 
 Give the endpoints of all members. The command outlasts their failures, and a full disk, and continues where
 it has stopped. It reports to standard error. With authentication, it needs the role root.
+
+After a restore it begins a new archive in DIR, and keeps the old one until its retention ends. It archives no
+other cluster there, such as an empty one at the same addresses.
 """
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -48,6 +53,15 @@ def add_arguments(commands: Any, save: argparse.ArgumentParser, status: argparse
     moment.add_argument(
         "--revision", metavar="N", type=count, help="with --from: the state right after this revision's write"
     )
+    for parser in (save, status):
+        parser.add_argument(
+            "--archive",
+            dest="archive_number",
+            metavar="N",
+            type=count,
+            help="if the directory has several archives: use the one that `snapshot status` lists with this "
+            "number (default: the newest)",
+        )
     status.add_argument(
         "--fail-if-silent",
         metavar="DURATION",
@@ -144,39 +158,89 @@ def _reading(directory: str) -> Iterator[None]:
         raise UsageError(f"cannot read {error.filename or directory}: {error.strerror or error}") from None
 
 
-def _check_is_archive(survey: Survey, directory: str) -> None:
-    if not survey.files:
+def _archives(directory: str, number: int | None) -> list[Archive]:
+    """Return the archives in a directory, or only that with this number. Raises UsageError."""
+    from quorumlog_server.archive.catalog import archives_in
+
+    if not (archives := archives_in(directory)):
         raise UsageError(f"{directory} is not an archive: it has no file of `quorumlog snapshot follow`")
+    if not (chosen := [each for each in archives if number in (None, each.number)]):
+        raise UsageError(f"{directory} has no archive {number}. {_choices(archives)}")
+    return chosen
 
 
-def save_moment(args: argparse.Namespace, file: BinaryIO) -> list[str]:
-    """Write a backup of the moment that `args` name, and return warnings. Raises ArchiveRefused,
-    UsageError, OSError."""
-    from tempfile import TemporaryDirectory
+def _choices(archives: Sequence[Archive]) -> str:
+    return "Choose " + ", or ".join(
+        f"--archive {number} (cluster {cluster}, from {began} to {ended})"
+        for number, cluster, began, ended in map(_archive_cells, archives)
+    )
 
+
+def _archive_cells(archive: Archive) -> tuple[str, str, str, str]:
+    cluster = f"{archive.header.origin.cluster_id:x}"
+    return str(archive.number), cluster, time_text(archive.began_ms), time_text(archive.end.time_ms)
+
+
+_NO_NEWEST: Final = "the directory has several archives, and nothing shows which of them is the newest"
+
+
+class Saved(NamedTuple):
+    archive: int
+    is_one_of_several: bool
+    warnings: list[str]
+    has_later_writes: bool
+    """Whether the backup may have writes from after the time in its header."""
+
+
+def save_moment(args: argparse.Namespace, part: PartFile) -> Saved:
+    """Write a backup of the moment that `args` name. Raises ArchiveRefused, UsageError, OSError."""
     from kvstore.errors import ApiError
     from kvstore.storage.errors import StateError, StateFailed, reason_of
     from quorumlog_server.archive import replay
     from quorumlog_server.archive.files import ArchiveRefused, FileDamaged
-    from quorumlog_server.archive.survey import Target, survey_for
+    from quorumlog_server.archive.survey import Target
 
-    target = Target(args.time, args.revision)
-    parent, name = os.path.split(os.path.abspath(args.file))
     with Progress() as progress:
         with _reading(args.archive):
-            survey = survey_for(args.archive, target, progress.bar)
-        _check_is_archive(survey, args.archive)
-        if survey.plan is None:
-            raise ArchiveRefused(_refusal(survey, target, survey.damage[:1]))
+            archives = _archives(args.archive, args.archive_number)
+            found = _find(archives, Target(args.time, args.revision), progress.bar)
+        if isinstance(found, str):
+            raise ArchiveRefused(found)
+        archive, survey = found
         try:
-            with TemporaryDirectory(prefix=f"{name}.", dir=parent) as work:
-                replay.save(survey, args.revision, work, file, progress.bar)
+            replay.save(survey, args.revision, part.scratch_directory(), part.file, progress.bar)
         except StateFailed as error:  # its message is for the operator of a member
             cause = error.__cause__
             raise OSError(reason_of(cause if isinstance(cause, Exception) else error)) from None
         except (FileDamaged, StateError, ApiError, FileNotFoundError) as error:
             raise ArchiveRefused(str(error)) from None
-    return survey.damage
+    has_later_writes = survey.plan is not None and survey.plan.passes_moment
+    return Saved(archive.number, len(archives) > 1, survey.damage, has_later_writes)
+
+
+def _find(
+    archives: Sequence[Archive], target: Target, on_progress: OnProgress
+) -> tuple[Archive, Survey] | str:
+    """Return an archive and its survey with a plan for `target`, or the reason why there is none."""
+    from quorumlog_server.archive.catalog import newest_of
+    from quorumlog_server.archive.survey import NEWEST, survey_for
+
+    newest = newest_of(archives)
+    searched = archives if target != NEWEST else [newest] if newest else []
+    surveys = {each: survey_for(each.files, target, on_progress) for each in searched}
+    if able := [each for each in surveys if surveys[each].plan]:
+        if (best := newest_of(able)) and all(each is best or best.has_cluster_of(each) for each in able):
+            return best, surveys[best]
+        return f"the archives of several clusters have this moment. {_choices(able)}"
+    if newest is None:
+        return f"{_NO_NEWEST}. {_choices(archives)}"
+    survey = surveys[newest]
+    if (tail := survey.tail) and tail.passes_moment and (target.revision or 0) > tail.moment.revision:
+        survey.plan = tail  # only the replay shows whether it has the revision
+        return newest, survey
+    others = [each for each in archives if each is not newest]
+    advice = f". The directory also has older archives. {_choices(others)}" if others else ""
+    return _refusal(survey, target, survey.damage[:1]) + advice
 
 
 def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str:
@@ -200,12 +264,19 @@ def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str
 
 def run_status(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.console.format import duration
+    from quorumlog_server.archive.catalog import newest_of
     from quorumlog_server.archive.survey import NEWEST, Survey
 
     command, began_s = f"quorumlog {args.command}", time.time()
     with _reading(args.file), Progress() as progress:
-        survey = Survey(args.file, on_progress=progress.bar)
-    _check_is_archive(survey, args.file)
+        archives = _archives(args.file, args.archive_number)
+        if (archive := newest_of(archives)) is None:
+            raise UsageError(f"{_NO_NEWEST}. {_choices(archives)}")
+        older = [each for each in archives if each is not archive]
+        older_cells = list(map(_archive_cells, older))
+        survey = Survey(archive.files, on_progress=progress.bar)
+    tail = survey.tail
+    later_entries = tail.through - tail.moment.log_index if tail and tail.passes_moment else 0
     newest_s = survey.spans[-1].last.time_ms / 1000 if survey.spans else -math.inf
     # The time that the survey took does not count. The result is negative if the clock has gone back.
     silent_s = max(began_s - newest_s, 0) + min(time.time() - newest_s, 0)
@@ -216,16 +287,23 @@ def run_status(args: argparse.Namespace) -> Exit:
             fields = {"cluster_id": survey.cluster_id, "files": len(survey.files), "damage": survey.damage}
             spans = [{"restores": kind, "from": _json(a), "to": _json(b)} for kind, a, b in periods]
             silence = round(max(silent_s, 0), 3) if survey.spans else None
-            output.json({**fields, "silent_s": silence, "spans": spans})
+            fields |= {"silent_s": silence, "spans": spans, "later_entries": later_entries}
+            output.json({**fields, "archive": archive.number, "older_archives": [a.number for a in older]})
             return
         rows = [(_PERIODS[kind], *_cells(a), *_cells(b)) for kind, a, b in periods]
         output.table(("RESTORES", "FROM", "REVISION", "TO", "REVISION"), rows)
         age = f"the newest moment is {duration(silent_s)} old" if survey.spans else "no intact base"
         output.line(f"cluster {survey.cluster_id:x}, {len(survey.files)} files, {age}")
+        if later_entries:
+            output.line(f"{later_entries} later log entries can be restored too, but their times are unknown")
+        for number, cluster, began, ended in older_cells:
+            output.line(f"older, and not verified: --archive {number}, cluster {cluster}, {began} to {ended}")
 
     status = print_locally(args, show, default_output="table")
     for damage in survey.damage:
         complain(command, damage)
+    if survey.begins_in_gap:
+        complain(command, "warning: the oldest segments restore nothing, since no intact base precedes them")
     if survey.plan is None:
         complain(command, _refusal(survey, NEWEST))
     if survey.damage or survey.plan is None:
@@ -246,6 +324,8 @@ _PERIODS: Final = {
 def _periods(survey: Survey) -> Iterator[tuple[str, Moment | None, Moment | None]]:
     """Yield the spans and what lies between them, each with what it restores: a key of _PERIODS."""
     last = None
+    if survey.begins_in_gap:
+        yield "nothing", None, survey.spans[0].first
     for span in survey.spans:
         if last is not None:
             yield "nothing" if span.follows_gap else "revisions", last, span.first

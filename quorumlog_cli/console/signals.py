@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from quorumlog_cli.console.exits import Exit, complain
 
 
 def on_interrupt(callback: Callable[[], object]) -> None:
@@ -13,7 +18,38 @@ def on_interrupt(callback: Callable[[], object]) -> None:
     SIGINT is handled explicitly, because Python ignores it in a background job of a shell.
     """
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in _interrupts():
         loop.add_signal_handler(number, callback)
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as it is under nohup
-        loop.add_signal_handler(signal.SIGHUP, callback)
+
+
+@contextmanager
+def exiting_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterator[None]:
+    """During the block, answer the same signals by calling `clean_up` and ending the process at once.
+
+    A KeyboardInterrupt can strike between taking a lock and the block that releases it. Closing a store would
+    then wait for ever.
+    """
+
+    def end(*_: object) -> None:
+        for number in before:
+            signal.signal(number, signal.SIG_IGN)
+        try:
+            clean_up()
+            complain(command, "interrupted")
+        finally:
+            os._exit(Exit.INTERRUPTED)
+
+    is_main = threading.current_thread() is threading.main_thread()  # no other may set handlers
+    before = {number: signal.getsignal(number) for number in _interrupts() if is_main}
+    for number in before:
+        signal.signal(number, end)
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _interrupts() -> list[signal.Signals]:
+    is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    return [signal.SIGINT, signal.SIGTERM, *([] if is_under_nohup else [signal.SIGHUP])]

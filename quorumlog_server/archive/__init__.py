@@ -1,6 +1,7 @@
 """The continuous backup: an *archive* holds copies of the state, its *bases*, and the log in *segments*.
 
     files.py       the stored format
+    catalog.py     tells the archives in a directory apart, and finds the newest
     writer.py      appends to an archive, recovers it after a crash, and deletes old files
     archiver.py    fetches the log and the bases from a cluster (kvstore.server.archive)
     survey.py      verifies an archive, and finds the moments that it can restore

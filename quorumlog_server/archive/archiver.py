@@ -2,6 +2,9 @@
 
 One task polls for the log, and another takes bases and deletes old files. So the log is archived while a
 base is downloaded, and however long that takes, the commands after it are there at its end.
+
+If the endpoints come to serve a cluster that was restored from the archived one, a new archive begins in the
+same directory. Any other cluster is refused, so an empty one never displaces the archive.
 """
 
 from __future__ import annotations
@@ -17,9 +20,16 @@ from typing import Final, TypeVar
 
 from kvstore.client import Client, ClientError, RequestRefused, Unavailable
 from kvstore.client.connection import ARCHIVE_BASE, ARCHIVE_LOG, REQUIRE_LEADER, Connection, Deadline
-from kvstore.pb.archive_pb2 import ArchiveBaseRequest, ArchiveLogRequest, ArchiveLogResponse, ArchiveOrigin
+from kvstore.pb.archive_pb2 import (
+    ArchiveBaseRequest,
+    ArchiveHeader,
+    ArchiveLogRequest,
+    ArchiveLogResponse,
+    ArchiveOrigin,
+)
 from kvstore.snapshots.progress import OnProgress
 from quorumlog_server.archive import files
+from quorumlog_server.archive.catalog import archives_in, difference, is_successor
 from quorumlog_server.archive.files import ArchiveRefused, File, intact_header
 from quorumlog_server.archive.survey import MOMENT_AGE_MS_MAX, NEWEST, survey_for
 from quorumlog_server.archive.writer import Writer, delete_before, locked
@@ -50,6 +60,14 @@ class _LogCompacted(Exception):
     """No member that answers has the next entry."""
 
 
+class _OtherCluster(Exception):
+    """The members that answer have not written the archive. The message says what shows that."""
+
+    def __init__(self, reason: str, origin: ArchiveOrigin) -> None:
+        super().__init__(reason)
+        self.origin = origin
+
+
 class Archiver:
     def __init__(self, client: Client, directory: str, *, base_interval_s: float, retention_s: float) -> None:
         self._client = client
@@ -57,8 +75,16 @@ class Archiver:
         self._base_interval_s = base_interval_s
         self._retention_s = retention_s
         self._writer = Writer(directory, base_interval_s)
-        self._has_answer = asyncio.Event()
-        """Set once a member has shown that the archive is its cluster's."""
+        self._has_answer = False
+        """Whether a member has shown that the archive is its cluster's."""
+        self._may_delete = asyncio.Event()
+        """Set at that answer, so that a mistaken command deletes nothing; or once the disk needs it."""
+        self._is_up_to_date = False
+        """Whether the archive has the last answer, and that was complete."""
+        self._base: File | None = None
+        """The newest base."""
+        self._base_s = time.monotonic()
+        """When that was taken at the latest."""
         self._gap_before = 0
         """The number of the segment that follows the last gap. No earlier base leads beyond it."""
         self._was_quick = False
@@ -89,13 +115,39 @@ class Archiver:
                 if needs_recovery:
                     self._writer.recover()
                     needs_recovery = False
-                await self._poll()
+                self._writer.finish_segment_if_due()  # so that copies get the last writes of a lost cluster
+                try:
+                    await self._poll()
+                except _OtherCluster as other:
+                    self._meet(other)
             except OSError as error:
                 needs_recovery = True
+                self._may_delete.set()
                 self._report(f"cannot write to {self._directory}: {error.strerror or error}")
             except Unavailable as error:
                 self._report(str(error))
             await asyncio.sleep(RETRY_S)
+
+    def _meet(self, other: _OtherCluster) -> None:
+        """Begin an archive for a restored cluster. Refuse any other: at the start with ArchiveRefused, and
+        later by waiting, since members that have lost their disks may be restored soon."""
+        origin = other.origin
+        if is_successor(origin, archives_in(self._directory)):
+            self._writer.begin_archive(origin)
+            logger.info(
+                "cluster %x was restored from %x: a new archive begins, and the old one stays until its "
+                "retention ends",
+                origin.cluster_id,
+                origin.parent_cluster_id,
+            )
+            return
+        problem = (
+            f"{self._directory} is the archive of another cluster: {other}. Restore the cluster from it, or "
+            "give this one a new directory"
+        )
+        if not self._has_answer:
+            raise ArchiveRefused(problem)
+        self._report(problem)
 
     def _report(self, problem: str) -> None:
         if problem != self._problem:
@@ -104,14 +156,15 @@ class Archiver:
 
     async def _poll(self) -> None:
         """Archive the log until something fails."""
-        writer, written_s = self._writer, -math.inf
+        writer, written_s, self._is_up_to_date = self._writer, -math.inf, False
         with suppress(_LogCompacted):
             await self._check_last_command()
         self._was_quick = False  # the next commands may be large, and the reason for this retry
         while True:
             asked_ms = _now_ms()
             response, after = await self._fetch_next()
-            self._has_answer.set()
+            self._has_answer = True
+            self._may_delete.set()
             record = response.record
             record.time_ms = _now_ms()
             if record.time_ms - asked_ms > MOMENT_AGE_MS_MAX:
@@ -123,6 +176,7 @@ class Archiver:
                 if written_s == -math.inf:
                     logger.info("archiving cluster %x after log entry %d", response.origin.cluster_id, after)
                 self._problem, written_s = "", time.monotonic()
+            self._is_up_to_date = bool(record.revision) and self._has_base
             if record.revision:
                 await asyncio.sleep(POLL_S)
 
@@ -142,7 +196,7 @@ class Archiver:
         except _LogCompacted:
             response, after = await self._ask(None), None
         if response.record.index < (self._writer.index or 0):
-            raise self._foreign("the cluster's log ends before the archive does")
+            raise _OtherCluster("the cluster's log ends before the archive does", response.origin)
         return response, response.record.index if after is None else after
 
     async def _check_last_command(self) -> None:
@@ -150,7 +204,8 @@ class Archiver:
         if (last := self._writer.last_command) is not None:
             response = await self._fetch(last.index - 1)
             if response.record.commands[:1] != [last]:
-                raise self._foreign(f"the cluster's log does not have the archive's entry {last.index}")
+                reason = f"the cluster's log does not have the archive's entry {last.index}"
+                raise _OtherCluster(reason, response.origin)
 
     async def _fetch(self, after: int | None) -> ArchiveLogResponse:
         """Ask for the commands after an index.
@@ -170,65 +225,55 @@ class Archiver:
     async def _ask(
         self, after: int | None, timeout_s: float | None = None, hedge_s: float = HEDGE_S
     ) -> ArchiveLogResponse:
-        """Ask one member after the other. Raises _LogCompacted, ArchiveRefused, ClientError."""
-        unsupported: set[str] = set()
-        compacted: set[str] = set()
+        """Ask one member after the other. Raises _LogCompacted, _OtherCluster, ArchiveRefused,
+        ClientError."""
+        request = ArchiveLogRequest(after=after, is_up_to_date=self._is_up_to_date)
+        useless: dict[str, Exception] = {}
+
+        def verdict() -> Exception | None:
+            """Return the most telling of those answers. One of the archived cluster comes first."""
+            kinds = (_LogCompacted, _OtherCluster)
+            return next((each for kind in kinds for each in useless.values() if isinstance(each, kind)), None)
 
         async def ask(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:
-            request, endpoint = ArchiveLogRequest(after=after), connection.endpoint
+            endpoint = connection.endpoint
             try:
                 response = await connection.call(ARCHIVE_LOG, request, deadline, REQUIRE_LEADER)
             except RequestRefused as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-                unsupported.add(endpoint)
+                useless[endpoint] = error
             else:
-                self._check_origin(response.origin)
-                if response.HasField("record"):
+                if (own := self._writer.origin) and (reason := difference(own, response.origin)):
+                    useless[endpoint] = _OtherCluster(reason, response.origin)
+                elif response.HasField("record"):
                     return response
-                compacted.add(endpoint)
-            if len(unsupported | compacted) == len(self._client.endpoints):
-                raise _LogCompacted if compacted else ArchiveRefused(_UNSUPPORTED)
+                else:
+                    useless[endpoint] = _LogCompacted()
+            if len(useless) == len(self._client.endpoints):
+                raise verdict() or ArchiveRefused(_UNSUPPORTED)
             raise Unavailable(_UNSUPPORTED, code="UNAVAILABLE", endpoint=endpoint)
 
         try:
             return await self._client._calls.first_answer(ask, timeout_s, hedge_s)
-        except Unavailable:
-            if compacted:
-                raise _LogCompacted from None
-            raise
-
-    def _check_origin(self, origin: ArchiveOrigin) -> None:
-        if (own := self._writer.origin) is None:
-            return
-        if origin.cluster_id != own.cluster_id:
-            raise self._foreign(f"that has the id {own.cluster_id:x}, and this one {origin.cluster_id:x}")
-        known = {member.id: member.incarnation for member in own.members}
-        if {each.incarnation == known[each.id] for each in origin.members if each.id in known} == {False}:
-            raise self._foreign("this cluster has the same id, but all its data directories are new")
-
-    def _foreign(self, reason: str) -> ArchiveRefused:
-        return ArchiveRefused(
-            f"{self._directory} is the archive of another cluster: {reason}. A new or restored cluster needs "
-            "a new directory"
-        )
+        except Unavailable as error:
+            raise verdict() or error from None
 
     # -- bases and retention --------------------------------------------------------------------------------
 
     async def _keep_bases(self) -> None:
-        await self._has_answer.wait()
-        newest: File | None = None
+        await self._may_delete.wait()
         is_surveyed, pause_s, tidied = False, RETRY_S, -1
         while True:
             try:
-                if not is_surveyed:
-                    plan = (await _in_thread(lambda check: survey_for(self._directory, NEWEST, check))).plan
-                    newest, is_surveyed = plan.moment.base if plan else None, True
                 if tidied != self._writer.number or self._problem:  # which may be a full disk
-                    tidied, old_ms = self._writer.number, _now_ms() - int(self._retention_s * 1000)
-                    await _in_thread(partial(delete_before, self._directory, old_ms))
-                if not self._problem and self._is_base_due(newest):
-                    newest = await self._take_base()
+                    tidied = self._writer.number
+                    await self._delete_expired()
+                if not self._problem and self._writer.index is not None:
+                    if not is_surveyed:
+                        self._base, is_surveyed = await _in_thread(self._find_base), True
+                    if self._is_base_due():
+                        self._base, self._base_s = await self._take_base(), time.monotonic()
                 pause_s = RETRY_S
             except (OSError, ClientError) as error:
                 pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
@@ -236,10 +281,29 @@ class Archiver:
                 logger.warning("no new base: %s. The next attempt is in %.0f s", reason, pause_s)
             await asyncio.sleep(pause_s)
 
-    def _is_base_due(self, newest: File | None) -> bool:
-        if newest is not None and newest.number == self._writer.number:
+    async def _delete_expired(self) -> None:
+        """Delete what has expired by two measures: by the wall clock, and by the number of later bases with
+        the time since the last. So a clock that jumps cannot end the retention at once."""
+        uncounted_s = self._retention_s - (time.monotonic() - self._base_s)
+        spared = max(math.ceil(uncounted_s / self._base_interval_s), 0)
+        old_ms = (now_ms := _now_ms()) - int(self._retention_s * 1000)
+        await _in_thread(partial(delete_before, self._directory, old_ms, now_ms=now_ms, spared_bases=spared))
+
+    def _find_base(self, on_progress: OnProgress) -> File | None:
+        """Return the base that leads to the newest moment. Blocking."""
+        for archive in archives_in(self._directory)[-1:]:
+            if plan := survey_for(archive.files, NEWEST, on_progress).plan:
+                return plan.moment.base
+        return None
+
+    @property
+    def _has_base(self) -> bool:
+        return self._base is not None and self._base.number >= self._gap_before
+
+    def _is_base_due(self) -> bool:
+        if self._base is not None and self._base.number == self._writer.number:
             return False  # a segment has one base at most
-        if newest is None or newest.number < self._gap_before or (header := intact_header(newest)) is None:
+        if self._base is None or not self._has_base or (header := intact_header(self._base)) is None:
             return True
         return abs(_now_ms() - header.time_ms) >= self._base_interval_s * 1000  # the clock may have gone back
 
@@ -254,7 +318,9 @@ class Archiver:
         return await self._download_base(last)
 
     async def _download_base(self, endpoint: str) -> File:
-        base, synced_bytes = File(self._directory, self._writer.number, files.BASE), 0
+        writer, synced_bytes = self._writer, 0
+        base, origin = File(self._directory, writer.number, files.BASE), writer.origin
+        own = ArchiveHeader(directory_id=writer.directory_id, first_number=writer.first_number)
         # A connection of its own, so that no poll waits behind the base.
         async with (
             self._client.elsewhere(endpoint) as client,
@@ -262,7 +328,9 @@ class Archiver:
         ):
             header = (await anext(responses)).header
             header.time_ms = _now_ms()
-            self._check_origin(header.origin)
+            header.MergeFrom(own)
+            if origin is None or writer.index is None or difference(origin, header.origin):
+                raise Unavailable("it belongs to another cluster", code="UNAVAILABLE", endpoint=endpoint)
             with PartFile(base.path) as part:
                 part.file.write(files.pack_header(header))
                 async for response in responses:

@@ -8,8 +8,9 @@
     file      magic 89 51 4C 41 52 43 48 0A, records, an empty record
     record    length of the payload (4 bytes), CRC-32 of the payload (4), CRC-32 of those 8 bytes (4), payload
 
-N has ten decimal digits. Numbers are big endian. Headers and the records of segments are the messages of
-proto/kvstore/pb/archive.proto. The length has a checksum of its own, so damage never passes for a torn tail.
+N has ten decimal digits. A directory may hold several archives (catalog.py). Numbers are big endian. Headers
+and the records of segments are the messages of proto/kvstore/pb/archive.proto. The length has a checksum of
+its own, so damage never passes for a torn tail.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from itertools import islice
 from typing import BinaryIO, Final
@@ -21,6 +21,9 @@ from quorumlog_server.archive.survey import Plan, Survey
 from raft import Command
 
 _BATCHES: Final = (CommandKind.PUTS, CommandKind.TXNS, CommandKind.WRITES)
+_GARBAGE_BYTES_MIN: Final = 16 * 1024 * 1024
+"""The replay waits for the collector once the garbage exceeds this, and the state."""
+_POLL_S: Final = 0.001
 
 
 class _Replayed(Command):
@@ -42,19 +45,23 @@ def save(
     header = moment.base.header()
     assert header is not None
     segments = [file for file in survey.files if file.kind != BASE and file.number >= moment.base.number]
-    with closing(Store(work, base=header.restored_from)) as store:
-        _load(store, moment.base, header.index, on_progress)
-        _replay(store, segments, survey.plan, revision, on_progress)
-        if revision not in (None, store.revision):
-            raise ArchiveRefused(f"the replay has reached revision {store.revision} instead of {revision}")
+    plan = survey.plan
 
-        async def write() -> None:
-            async for piece in store.backup(survey.cluster_id, 0, moment.time_ms):
+    async def run() -> None:
+        with closing(Store(work, base=header.restored_from)) as store:
+            _load(store, moment.base, header.index, on_progress)
+            store.count_answers = lambda: -store.applied_index  # no activity: background work never pauses
+            store.start()
+            last = await _replay(store, segments, plan, revision, on_progress) or header
+            if revision not in (None, store.revision):
+                raise ArchiveRefused(f"the archive ends at revision {store.revision}, and lacks {revision}")
+            policy = last.ack_policy if last.HasField("ack_policy") else None
+            size_bytes = moment.base.size_bytes() + store.written_bytes  # an estimate
+            async for piece in store.backup(survey.cluster_id, 0, moment.time_ms, ack_policy=policy):
                 target.write(piece)
                 on_progress("saving", min(target.tell() / size_bytes, 1.0))
 
-        size_bytes = moment.base.size_bytes() + store.written_bytes  # an estimate
-        asyncio.run(write())
+    asyncio.run(run())
 
 
 def _load(store: Store, base: File, index: int, on_progress: OnProgress) -> None:
@@ -71,17 +78,18 @@ def _load(store: Store, base: File, index: int, on_progress: OnProgress) -> None
     store.restore(sink, index)
 
 
-def _replay(
+async def _replay(
     store: Store, segments: list[File], plan: Plan, revision: int | None, on_progress: OnProgress
-) -> None:
+) -> ArchiveRecord | None:
+    """Return the last record that was needed."""
     start, end = store.applied_index, max(plan.moment.log_index, plan.through)
-    records = _records_after(start, segments)
+    records, record = _records_after(start, segments), None
     while store.applied_index < end:
         record = next(records)
         commands = [_Replayed(c.index, c.term, c.data) for c in record.commands if c.index > start]
         if revision is not None and record.index > plan.moment.log_index:
             if _apply_until(store, commands, revision):
-                return
+                break
             commands = []
         store.apply(commands, record.index)
         if record.revision not in (0, store.revision):
@@ -89,11 +97,27 @@ def _replay(
                 f"the replay has revision {store.revision} at log entry {record.index}, where the cluster "
                 f"had {record.revision}"
             )
-        while not store.is_swept:  # or compacted history would fill the scratch directory
-            store.sweep_slice()
         if store.flush_wanted():
             store.flush()
+        await _let_space_be_freed(store)
         on_progress("replaying", (record.index - start) / (end - start))
+    return record
+
+
+async def _let_space_be_freed(store: Store) -> None:
+    """Wait for the background work, so that compacted history does not fill the scratch directory."""
+
+    async def wait_while(is_busy: Callable[[], bool]) -> None:
+        while is_busy():
+            await asyncio.sleep(_POLL_S)
+            store.apply([], store.applied_index)  # raises if that work has failed
+
+    has_compacted = not store.is_swept
+    await asyncio.sleep(0)
+    await wait_while(lambda: not store.is_swept)
+    if has_compacted and (usage := store.usage()).garbage_bytes > max(usage.in_use_bytes, _GARBAGE_BYTES_MIN):
+        store.reclaim_soon()
+        await wait_while(lambda: store.is_reclaiming)
 
 
 def _records_after(index: int, segments: list[File]) -> Iterator[ArchiveRecord]:

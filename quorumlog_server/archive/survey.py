@@ -10,14 +10,14 @@ can be restored, but none of the times in between: a new span begins. So it does
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 from kvstore.pb.archive_pb2 import ArchiveHeader, ArchiveRecord
 from kvstore.snapshots.progress import OnProgress, no_progress
-from quorumlog_server.archive.files import BASE, OPEN_SEGMENT, File, FileDamaged, intact_header, list_files
+from quorumlog_server.archive.files import BASE, OPEN_SEGMENT, File, FileDamaged, intact_header
 
 MOMENT_AGE_MS_MAX: Final = 5000
 """A moment stands for the time until the next one, if that follows so soon or has the same state. This covers
@@ -64,15 +64,19 @@ class Plan(NamedTuple):
     moment: Moment
     through: int
 
+    @property
+    def passes_moment(self) -> bool:
+        """Whether it replays commands of which neither the time nor the revision is known."""
+        return self.through > self.moment.log_index
+
 
 class Survey:
-    """Reads an archive once, from the files with the number `first` on. The archiver may be running.
-    Raises ArchiveRefused, OSError."""
+    """Reads the files of an archive once. The archiver may be running. Raises ArchiveRefused, OSError."""
 
     def __init__(
-        self, directory: str, target: Target = NEWEST, first: int = 0, on_progress: OnProgress = no_progress
+        self, files: Sequence[File], target: Target = NEWEST, on_progress: OnProgress = no_progress
     ) -> None:
-        self.files = [file for file in list_files(directory) if file.number >= first]
+        self.files = files
         self.cluster_id = 0
         self._target = target
         self._start_over()
@@ -95,6 +99,10 @@ class Survey:
         self.damage: list[str] = []
         self.plan: Plan | None = None
         """None if `target` cannot be restored."""
+        self.tail: Plan | None = None
+        """The plan for the newest writes; None if they cannot be restored."""
+        self.begins_in_gap = False
+        """Whether the archive has whole segments before its first intact base."""
         self.ends_in_gap = False
         """Whether the archive has, or had, commands after its last span that no base leads to."""
         self._bases: list[Moment] = []
@@ -106,8 +114,10 @@ class Survey:
     def _finish(self) -> None:
         through = 0 if self._base is None or self._bases else self._index
         self._leave_log(before=2**64)
-        if self._target == NEWEST and self.spans and not self.ends_in_gap:
-            self.plan = Plan(self.spans[-1].last, through)
+        if self.spans and not self.ends_in_gap:
+            self.tail = Plan(self.spans[-1].last, through)
+        if self._target == NEWEST:
+            self.plan = self.tail
 
     def _read(self, file: File) -> Iterator[int]:
         """Read one file, and yield the size of each payload."""
@@ -117,11 +127,10 @@ class Survey:
             self._segment = file.number
         if (header := file.header()) is None:
             return
-        self.cluster_id = self.cluster_id or header.origin.cluster_id
-        if header.origin.cluster_id != self.cluster_id:
-            raise FileDamaged(file, 0, f"it belongs to another cluster, {header.origin.cluster_id:x}")
+        self.cluster_id = header.origin.cluster_id
         if file.kind == BASE:
             yield from map(len, file.payloads())
+            self.begins_in_gap |= bool(self._segment and not self.spans and not self._bases)
             self._bases.append(Moment(header.index, header.revision, header.time_ms, file))
             self.ends_in_gap = False
             return
@@ -171,12 +180,12 @@ class Survey:
             self.plan = Plan(moment, 0)
 
 
-def survey_for(directory: str, target: Target, on_progress: OnProgress) -> Survey:
+def survey_for(files: Sequence[File], target: Target, on_progress: OnProgress) -> Survey:
     """Return a survey with a plan for `target`, from as few files as possible; or else one of all files."""
-    for file in reversed(list_files(directory)):
+    for position, file in reversed(list(enumerate(files))):
         if file.kind == BASE and (header := intact_header(file)) and target.is_between(header):
-            survey = Survey(directory, target, file.number, on_progress)
+            survey = Survey(files[position:], target, on_progress)
             if survey.plan is not None:
                 return survey
             break
-    return Survey(directory, target, on_progress=on_progress)
+    return Survey(files, target, on_progress)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -18,6 +19,7 @@ from typing import BinaryIO, Final
 from kvstore.pb.archive_pb2 import ArchivedCommand, ArchiveHeader, ArchiveOrigin, ArchiveRecord
 from kvstore.snapshots.progress import OnProgress
 from quorumlog_server.archive import files
+from quorumlog_server.archive.catalog import archives_in
 from quorumlog_server.archive.files import ArchiveRefused, File, FileDamaged, intact_header, list_files
 from quorumlog_server.files import part_file
 from raft import sync_file, sync_path
@@ -27,6 +29,8 @@ logger = logging.getLogger(__name__)
 SEGMENT_BYTES_MAX: Final = 64 * 1024 * 1024
 SEGMENT_S_MAX: Final = 300.0
 """A copy of only the finished files lacks at most this much."""
+_FIRST_NUMBER_MAX: Final = 9 * 10**9
+"""Leaves room in ten digits, whatever the clock shows."""
 
 
 @contextmanager
@@ -50,7 +54,8 @@ def _private(path: str, flags: int) -> int:
 
 
 class Writer:
-    """Writes the segments of a locked archive. After an OSError, call `recover` before anything else."""
+    """Writes the segments of the last archive in a locked directory. After an OSError, call `recover` before
+    anything else."""
 
     def __init__(self, directory: str, segment_s: float) -> None:
         """`segment_s`: finish each segment after this time at the latest."""
@@ -60,6 +65,9 @@ class Writer:
         self._opened_s = 0.0
         self.number = 0
         """That of the newest segment."""
+        self.directory_id = 0
+        self.first_number: int | None = None
+        """None if the next segment begins an archive."""
         self.origin: ArchiveOrigin | None = None
         self.index: int | None = None
         """The log index up to which the archive is complete; None if it has no segment."""
@@ -72,12 +80,13 @@ class Writer:
         if found and found[-1].kind == files.OPEN_SEGMENT and intact_header(found[-1]) is None:
             os.unlink(found.pop().path)
         self.number = found[-1].number if found else 0
-        self.index = self.last_command = None
-        for file in reversed(found):
-            if (header := intact_header(file)) is None:
-                continue
-            self.origin = self.origin or header.origin
-            if file.kind != files.BASE:
+        self.index = self.last_command = self.first_number = None
+        if not (archives := [each for each in archives_in(self._directory) if each.header.version]):
+            return
+        last = archives[-1].header
+        self.origin, self.directory_id, self.first_number = last.origin, last.directory_id, last.first_number
+        for file in reversed(archives[-1].files):
+            if file.kind != files.BASE and (header := intact_header(file)):
                 index, self.last_command = self._recover_segment(file, header.index)
                 self.index = index if self.index is None else self.index
                 if self.last_command is not None:  # the segments of an idle cluster have none
@@ -101,25 +110,37 @@ class Writer:
             self.finish_segment()
         return index, command
 
+    def begin_archive(self, origin: ArchiveOrigin) -> None:
+        """Leave the present archive as it is, and append to a new one from now on."""
+        self.finish_segment()
+        self.origin = origin
+        self.index = self.last_command = self.first_number = None
+
     def append(self, origin: ArchiveOrigin, record: ArchiveRecord, *, after: int) -> None:
         """Durably append the commands that follow the index `after`."""
-        if self._file is not None and (
-            (origin, after) != (self.origin, self.index)
-            or self._file.tell() >= SEGMENT_BYTES_MAX
-            or time.monotonic() - self._opened_s >= self._segment_s
-        ):
+        if (origin, after) != (self.origin, self.index):
             self.finish_segment()
-        data = files.pack_record(record.SerializeToString())
+        self.finish_segment_if_due()
         if self._file is None:
-            path = File(self._directory, self.number + 1, files.OPEN_SEGMENT).path
-            self._file = open(path, "xb", buffering=0, opener=_private)  # noqa: SIM115
-            self._write(files.pack_header(ArchiveHeader(origin=origin, index=after, time_ms=record.time_ms)))
-            sync_path(self._directory)
-            self.number, self.origin, self._opened_s = self.number + 1, origin, time.monotonic()
-        self._write(data)
+            self._open_segment(ArchiveHeader(origin=origin, index=after, time_ms=record.time_ms))
+        self._write(files.pack_record(record.SerializeToString()))
         if record.commands or after != self.index:
             self.last_command = record.commands[-1] if record.commands else None
         self.index = record.index
+
+    def _open_segment(self, header: ArchiveHeader) -> None:
+        number = self.number + 1
+        if self.first_number is None:
+            # From the Unix time on, so that in a copy it overwrites no archive of an earlier directory. A
+            # number is left out, so that even a file without a header shows to which archive it belongs.
+            number = self.first_number = max(number + 1, min(header.time_ms // 1000, _FIRST_NUMBER_MAX))
+            self.directory_id = self.directory_id or secrets.randbits(64)
+        header.directory_id, header.first_number = self.directory_id, self.first_number
+        path = File(self._directory, number, files.OPEN_SEGMENT).path
+        self._file = open(path, "xb", buffering=0, opener=_private)  # noqa: SIM115
+        self._write(files.pack_header(header))
+        sync_path(self._directory)
+        self.number, self.origin, self._opened_s = number, header.origin, time.monotonic()
 
     def _write(self, data: bytes) -> None:
         assert self._file is not None
@@ -130,6 +151,11 @@ class Writer:
         except OSError:
             self.close()
             raise
+
+    def finish_segment_if_due(self) -> None:
+        is_old = time.monotonic() - self._opened_s >= self._segment_s
+        if self._file is not None and (is_old or self._file.tell() >= SEGMENT_BYTES_MAX):
+            self.finish_segment()
 
     def finish_segment(self) -> None:
         """Finish the open segment, if there is one. It never changes again."""
@@ -146,14 +172,19 @@ class Writer:
             file.close()
 
 
-def delete_before(directory: str, time_ms: int, on_progress: OnProgress) -> None:
-    """Delete the files that no moment from `time_ms` on needs. The base that replaces them is verified first.
+def delete_before(
+    directory: str, time_ms: int, on_progress: OnProgress, *, now_ms: int, spared_bases: int = 0
+) -> None:
+    """Delete the files that no moment from `time_ms` on needs, also those of earlier archives. The base that
+    replaces them is verified first. It is none of the last `spared_bases`, whatever times those have.
     Blocking. Raises OSError."""
     found = list_files(directory)
-    headers = ((file, intact_header(file)) for file in found if file.kind == files.BASE)
-    # Not all that look old: the clock may have been wrong for a later base.
-    old = list(takewhile(lambda each: each[1] is None or each[1].time_ms <= time_ms, headers))
-    for base, _ in reversed(old):
+    bases = [file for file in found if file.kind == files.BASE]
+    headers = ((base, intact_header(base)) for base in bases[: max(len(bases) - spared_bases, 0)])
+    # The clock may have been wrong for a base. One from the future must not hold up the later ones, and one
+    # that looks old does not count after a recent one.
+    dated = ((base, header.time_ms) for base, header in headers if header and header.time_ms <= now_ms)
+    for base, _ in reversed(list(takewhile(lambda each: each[1] <= time_ms, dated))):
         needless = [file for file in found if file.number < base.number]
         if not needless:
             return

@@ -4,7 +4,7 @@
     DIR/                  then it is moved here, identity.json last
 
 So DIR may be the mount point of a volume, which cannot be renamed. A crash before the first move leaves
-restoring-*, which nothing uses and anybody may remove. After the last move the member is complete. In
+restoring-*, which the next restore removes. After the last move the member is complete. In
 between, `serve` refuses the state, because it does not fit a member that was not restored. A directory that
 holds anything is never touched.
 
@@ -18,7 +18,6 @@ amount by which the revision is raised is part of that state, so all members nee
 from __future__ import annotations
 
 import os
-import tempfile
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -31,6 +30,7 @@ from kvstore.snapshots.restore import Base, restore_state
 from quorumlog_server.backup.report import Survivor, backup_recovery, safe_bump, time_text
 from quorumlog_server.files.etcd_data import has_etcd_data
 from quorumlog_server.files.restored_note import RESTORED_NAME, write_note
+from quorumlog_server.files.scratch import scratch_directory
 from quorumlog_server.ids import cluster_id
 from quorumlog_server.migrations import MARKER_NAME, mark
 from raft import DataDirectory, InitialMember, NodeId, sync_path
@@ -106,7 +106,7 @@ def restore(
     is_made = not os.path.isdir(target)
     os.makedirs(target, mode=0o700, exist_ok=True)
     try:
-        with tempfile.TemporaryDirectory(prefix=WORK_PREFIX, dir=target) as work:
+        with scratch_directory(target, WORK_PREFIX) as work:
             summary = build(
                 file,
                 size_bytes,

@@ -12,9 +12,11 @@ import os
 from types import TracebackType
 from typing import BinaryIO
 
+from quorumlog_server.files.scratch import scratch_directory
 from raft import sync_file, sync_path
 
 SUFFIX = ".part"
+_SCRATCH_PREFIX = "quorumlog-scratch-"
 
 
 class PartFileBusy(OSError):
@@ -46,6 +48,7 @@ class PartFile:
             os.close(descriptor)
             raise
         self._is_committed = False
+        self._scratch = contextlib.ExitStack()
 
     def __enter__(self) -> PartFile:
         return self
@@ -53,11 +56,21 @@ class PartFile:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self.clean_up()
+        with contextlib.suppress(OSError):  # a full disk leaves data in the buffer
+            self.file.close()
+
+    def clean_up(self) -> None:
+        """Remove everything but a committed file."""
+        self._scratch.close()
         if not self._is_committed:
             with contextlib.suppress(OSError):
                 os.unlink(self.part_path)
-        with contextlib.suppress(OSError):  # a full disk leaves data in the buffer
-            self.file.close()
+
+    def scratch_directory(self) -> str:
+        """Return an empty directory next to the file, which is removed at the end."""
+        parent = os.path.dirname(os.path.abspath(self.path))
+        return self._scratch.enter_context(scratch_directory(parent, _SCRATCH_PREFIX))
 
     def commit(self, *, replaces: bool) -> None:
         """Make the content durable, and then the name. Raises FileExistsError if the file exists, unless

@@ -77,6 +77,11 @@ class Metrics:
                 "Unix time of the newest complete backup that this member has sent since it started, or 0.",
                 self._context.last_backup_unix_s,
             ),
+            gauge(
+                "quorumlog_last_archived_timestamp_seconds",
+                "Unix time when a continuous backup last told this member that it is up to date, or 0.",
+                self._context.last_archived_unix_s,
+            ),
             lost_log_lines(),
             *self._process.collect(),
         ]

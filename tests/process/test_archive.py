@@ -17,10 +17,10 @@ import pytest
 from kvstore.client import Client, ClientError
 from kvstore.snapshots.progress import no_progress
 from quorumlog.initiator import TOKEN_VARIABLE
-from quorumlog_server.archive.survey import Survey, Target, survey_for
+from quorumlog_server.archive.survey import Target, survey_for
 from tests.coordinator.bank import audit, ledger
 from tests.process.backups import QUORUMLOG, restore, snapshot
-from tests.server.archive.archives import hash_of
+from tests.server.archive.archives import hash_of, newest_files, surveyed
 from tests.soak.bank import INITIATORS, Bank, Load, exported
 from tests.soak.bank_service import SQLITE
 from tests.support.certificates import make_authority, make_certificate
@@ -57,7 +57,7 @@ class Follower:
         async def is_there():
             assert self.process.poll() is None, self.log.read_text()
             with suppress(FileNotFoundError):
-                plan = Survey(str(self.directory)).plan
+                plan = surveyed(self.directory).plan
                 return plan and plan.moment.revision >= revision
 
         await wait_until(is_there, f"the archive has revision {revision}", poll_s=0.2)
@@ -130,7 +130,7 @@ async def strike(cluster: LocalCluster, follower: Follower, client: Client, chan
 
 async def draw_moments(directory: Path, client: Client, chance: random.Random) -> list:
     """Return the flags for twenty moments, each with its revision and the cluster's hash there."""
-    spans, moments = Survey(str(directory)).spans, []
+    spans, moments = surveyed(directory).spans, []
     assert not any(span.follows_gap for span in spans[1:])
     for number in range(20):
         if number % 2:
@@ -139,7 +139,7 @@ async def draw_moments(directory: Path, client: Client, chance: random.Random) -
         else:
             [span] = chance.choices(spans, [each.last.time_ms - each.first.time_ms for each in spans])
             time_ms = chance.randint(span.first.time_ms, span.last.time_ms)
-            revision = survey_for(str(directory), Target(time_ms), no_progress).plan.moment.revision
+            revision = survey_for(newest_files(directory), Target(time_ms), no_progress).plan.moment.revision
             flags = ("--time", time.strftime(f"%FT%T.{time_ms % 1000:03}Z", time.gmtime(time_ms // 1000)))
         hashed = await client.hash_kv(client.endpoints[0], revision=revision, timeout_s=HANG_S)
         moments.append((flags, (revision, hashed.hash)))
@@ -216,18 +216,17 @@ async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, i
         for index in range(3):
             await restore(cluster, index, file, "--bump-revision", "1000000000")
         await started(cluster)
-        assert await asyncio.to_thread(follower.process.wait, HANG_S) == 1
-        assert "is the archive of another cluster" in follower.log.read_text()
+        await follower.says("a new archive begins")
 
         banks[0].start()
         await resume_and_audit(cluster, load, banks)
 
-    (tmp_path / "restored").mkdir()
-    with closing(Follower(cluster, tmp_path / "restored", *flags)) as follower:
         async with Client(cluster.endpoints, timeout_s=HANG_S, **cluster.login) as client:
-            await follower.has(1)
+            await follower.has(1000000000)
             await follower.has(revision := await put(client))
             hashed = await client.hash_kv(client.endpoints[0], revision=revision)
+        await snapshot("save", file, "--force", "--from", follower.directory, *moments[0][0])
+        assert await asyncio.to_thread(hash_of, file.read_bytes()) == moments[0][1]
         await snapshot("save", file, "--force", "--from", follower.directory, "--revision", revision)
     assert await asyncio.to_thread(hash_of, file.read_bytes()) == (revision, hashed.hash)
 
@@ -246,7 +245,7 @@ async def test_a_member_that_is_cut_off_is_no_proof_of_life(make_cluster, tmp_pa
         await snapshot("status", of_one.directory, "--fail-if-silent", "2s", status=5)
         async with Client(cluster.endpoints[1:], timeout_s=HANG_S) as client:
             await of_all.has(await put(client))
-        assert Survey(str(of_one.directory)).plan.moment.revision == 1
+        assert surveyed(of_one.directory).plan.moment.revision == 1
 
 
 async def test_a_full_disk_and_then_a_compacted_log(make_cluster, tmp_path):

@@ -16,7 +16,8 @@ from kvstore.snapshots.progress import no_progress
 from kvstore.snapshots.restore import restore_state
 from kvstore.store import Store
 from quorumlog_server.archive import files, replay
-from quorumlog_server.archive.survey import NEWEST, Target, survey_for
+from quorumlog_server.archive.catalog import archives_in, newest_of
+from quorumlog_server.archive.survey import NEWEST, Survey, Target, survey_for
 from quorumlog_server.archive.writer import Writer
 from raft import Command
 
@@ -34,12 +35,14 @@ def put(key: str, value: str = "v", lease: int = 0) -> bytes:
 class Recorder:
     """A store, and an archiver whose polls and clock the test decides."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory / "archive"
-        self.directory.mkdir()
+    def __init__(self, directory: Path, origin: ArchiveOrigin = ORIGIN) -> None:
+        """Its files are numbered from 1 on, and have no ids, as those of 0.12.0."""
+        self.directory, self.origin = directory / "archive", origin
+        self.directory.mkdir(parents=True, exist_ok=True)
         self.store = Store(tempfile.mkdtemp(dir=directory))
         self.store.apply([Command(1, 1, put("first"))], 1)
         self.writer = Writer(str(self.directory), 1000)
+        self.writer.first_number = 0
         self._record, self._after = ArchiveRecord(), 1
 
     def apply(self, *commands: bytes) -> None:
@@ -53,7 +56,7 @@ class Recorder:
         record, store = self._record, self.store
         record.index, record.time_ms = store.applied_index, round(time_s * 1000)
         record.revision = 0 if is_behind else store.revision
-        self.writer.append(ORIGIN, record, after=self._after)
+        self.writer.append(self.origin, record, after=self._after)
         self.forget()
 
     def forget(self) -> None:
@@ -64,7 +67,8 @@ class Recorder:
         """Begin a segment, and take a base."""
         self.writer.finish_segment()
         self.poll(time_s)
-        header = ArchiveHeader(origin=ORIGIN, revision=self.store.revision, time_ms=round(time_s * 1000))
+        header = ArchiveHeader(origin=self.origin, revision=self.store.revision, time_ms=round(time_s * 1000))
+        header.directory_id, header.first_number = self.writer.directory_id, self.writer.first_number
         with closing(self.store.open_snapshot()) as source:
             header.index = source.index
             records = [files.pack_record(chunk.data) for chunk in source.chunks(None) if chunk.data]
@@ -76,12 +80,25 @@ class Recorder:
         self.store.close()
 
 
+def newest_files(directory: Path) -> list[files.File]:
+    newest = newest_of(archives_in(str(directory)))
+    return newest.files if newest else []
+
+
+def surveyed(directory: Path) -> Survey:
+    return Survey(newest_files(directory))
+
+
 def saved(directory: Path, target: Target = NEWEST) -> bytes:
     """Return the backup of a moment."""
     backup = io.BytesIO()
     with tempfile.TemporaryDirectory() as work:
         replay.save(
-            survey_for(str(directory), target, no_progress), target.revision, work, backup, no_progress
+            survey_for(newest_files(directory), target, no_progress),
+            target.revision,
+            work,
+            backup,
+            no_progress,
         )
     return backup.getvalue()
 

@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 from kvstore.client import Client
 from quorumlog_server.archive.archiver import Archiver
-from quorumlog_server.archive.survey import Survey
+from tests.server.archive.archives import surveyed
 from tests.support.cluster.cluster import wait_until
 from tests.support.members import config_for, running, served
 
@@ -26,7 +26,7 @@ async def archive(client: Client, directory: Path) -> None:
     revision, bases = (await client.put("last", "")).header.revision, len(list(directory.glob("*.qbase")))
 
     async def is_done() -> bool:
-        survey = Survey(str(directory))
+        survey = surveyed(directory)
         has_base = len(list(directory.glob("*.qbase"))) > bases
         return has_base and survey.plan is not None and survey.plan.moment.revision >= revision
 

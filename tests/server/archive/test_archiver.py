@@ -6,6 +6,7 @@ import asyncio
 import errno
 import shutil
 from contextlib import asynccontextmanager, suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,10 +17,12 @@ from kvstore.server import archive as service
 from kvstore.server import auth
 from quorumlog_server.archive import archiver, writer
 from quorumlog_server.archive.archiver import Archiver
+from quorumlog_server.archive.catalog import archives_in
 from quorumlog_server.archive.files import ArchiveRefused
 from quorumlog_server.archive.survey import Survey, Target
+from quorumlog_server.backup.restore import restore
 from raft import Compacted, Node
-from tests.server.archive.archives import flip, hash_of, restored, saved
+from tests.server.archive.archives import flip, hash_of, restored, saved, surveyed
 from tests.support.cluster.cluster import wait_until
 from tests.support.members import config_for, running, served
 
@@ -78,7 +81,7 @@ async def caught_up(client, directory):
 
     async def has_it():
         with suppress(FileNotFoundError):
-            plan = Survey(str(directory)).plan
+            plan = surveyed(directory).plan
             return plan and plan.moment.revision >= revision
 
     await wait_until(has_it, "the archive is up to date", poll_s=0.01)
@@ -172,7 +175,7 @@ async def test_a_base_is_usable_although_the_log_is_compacted_meanwhile(client, 
     writing = asyncio.create_task(write_during_base())
     async with following(client, directory):
         pass
-    assert len(Survey(str(directory)).spans) == 1
+    assert len(surveyed(directory).spans) == 1
     await assert_restores(client, directory, await writing)
 
 
@@ -189,8 +192,8 @@ async def test_a_restart_makes_up_for_a_damaged_file(client, directory, pattern)
 async def test_a_base_is_taken_after_somebody_has_emptied_the_directory(client, directory, monkeypatch):
     async with following(client, directory):
         pass
-    (directory / "0000000001.qlog").rename(directory / "0001000000.qlog")  # as in an old archive
-    (directory / "0000000001.qbase").unlink()
+    next(directory.glob("*.qlog")).rename(directory / "9100000000.qlog")  # as in an old archive
+    next(directory.glob("*.qbase")).unlink()
     monkeypatch.setattr(writer, "SEGMENT_S_MAX", 0.05)
     async with following(client, directory):
         directory.rename(directory.with_name("old"))
@@ -218,11 +221,89 @@ async def test_commands_may_take_longer_than_the_timeout_to_arrive(client, direc
 
 async def test_new_bases_are_taken_and_old_files_deleted(client, directory):
     async with following(client, directory, base_interval_s=0.05, retention_s=0.05):
-        first = directory / "0000000001.qlog"
-        await wait_until(
-            lambda: asyncio.sleep(0, not list(directory.glob(f"{first.name}*"))), "it is deleted"
-        )
+        first = min(directory.glob("*.qlog*")).name.removesuffix(".open")
+        await wait_until(lambda: asyncio.sleep(0, not list(directory.glob(f"{first}*"))), "it is deleted")
     await assert_restores(client, directory)
+
+
+async def test_a_clock_that_jumps_ahead_does_not_end_the_retention(client, directory, monkeypatch):
+    monkeypatch.setattr(writer, "SEGMENT_S_MAX", 0.02)
+    now_ms = archiver._now_ms
+
+    def bases():
+        return sorted(directory.glob("*.qbase"))
+
+    async with following(client, directory, retention_s=5000):
+        [first] = bases()
+        for years in (1, 2, 3):
+            monkeypatch.setattr(archiver, "_now_ms", lambda years=years: now_ms() + years * 365 * 86_400_000)
+            last = bases()[-1]
+            await wait_until(
+                lambda last=last: asyncio.sleep(0, bases()[-1] > last), "a base is due", poll_s=0.01
+            )
+    assert first.exists()
+
+
+async def test_members_hear_only_of_an_archive_that_is_up_to_date(client, directory, monkeypatch):
+    claims = []
+
+    def request(**fields):
+        claims.append(fields["is_up_to_date"])
+        return ArchiveLogRequest(**fields)
+
+    async def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def claims_are(expected):
+        claims.clear()
+        await wait_until(lambda: asyncio.sleep(0, claims[-5:] == [expected] * 5), f"{expected}", poll_s=0.01)
+
+    monkeypatch.setattr(archiver, "ArchiveLogRequest", request)
+    async with asyncio.TaskGroup() as tasks:
+        with monkeypatch.context() as patch:
+            patch.setattr(Archiver, "_take_base", fail)
+            task = tasks.create_task(run(client, directory))
+            await wait_until(lambda: asyncio.sleep(0, len(claims) > 10), "it polls", poll_s=0.01)
+            assert not any(claims)
+        await claims_are(True)
+        monkeypatch.setattr(writer, "sync_file", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        monkeypatch.setattr(writer.Writer, "recover", Mock())
+        await claims_are(False)
+        task.cancel()
+
+
+@pytest.mark.slow
+async def test_a_restored_cluster_gets_a_new_archive_and_an_empty_one_none(
+    config, directory, tmp_path, caplog
+):
+    data, backup = tmp_path / "data", tmp_path / "backup"
+
+    async def lose_all_and_restore():
+        shutil.rmtree(data)
+        with backup.open("rb") as file:
+            restore(file, str(data), config.node_id, config.members, bump_revision=1000)
+
+    async with Client(config.advertise_client_urls[0], timeout_s=1) as own, asyncio.TaskGroup() as tasks:
+        async with member(config) as client:
+            task = tasks.create_task(run(own, directory))
+            await caught_up(client, directory)
+            backup.write_bytes(await asyncio.to_thread(saved, directory))
+        shutil.rmtree(data)
+        async with member(config):
+            await wait_until(lambda: asyncio.sleep(0, "another cluster" in caplog.text), "it is refused")
+        assert len(archives_in(str(directory))) == 1
+        for count in (2, 3):  # the same file twice gives the same id
+            await lose_all_and_restore()
+            async with member(config) as client:
+
+                async def has_begun(count=count):
+                    return len(archives_in(str(directory))) == count
+
+                await wait_until(has_begun, "a new archive has begun")
+                await caught_up(client, directory)
+                await assert_restores(client, directory)
+        task.cancel()
+    assert all(Survey(each.files).plan for each in archives_in(str(directory)))
 
 
 @pytest.mark.slow

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
 import json
 import shutil
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 
@@ -25,7 +27,17 @@ from quorumlog_cli.main import main
 from quorumlog_server.archive import files, replay
 from quorumlog_server.archive.survey import Survey, Target, survey_for
 from quorumlog_server.archive.writer import Writer, delete_before
-from tests.server.archive.archives import Recorder, flip, hash_of, put, put_request, restored, saved
+from tests.server.archive.archives import (
+    Recorder,
+    flip,
+    hash_of,
+    newest_files,
+    put,
+    put_request,
+    restored,
+    saved,
+    surveyed,
+)
 
 
 @pytest.fixture
@@ -37,7 +49,7 @@ def archive(tmp_path):
 
 
 def revision_at(archive, time_s):
-    plan = survey_for(str(archive.directory), Target(round(time_s * 1000)), no_progress).plan
+    plan = survey_for(newest_files(archive.directory), Target(round(time_s * 1000)), no_progress).plan
     return plan and plan.moment.revision
 
 
@@ -46,7 +58,7 @@ def expected(archive, revision):
 
 
 def spans(archive):
-    found = Survey(str(archive.directory)).spans
+    found = surveyed(archive.directory).spans
     return [(span.first.revision, span.last.revision, span.follows_gap) for span in found]
 
 
@@ -170,6 +182,49 @@ def test_status_fails_if_the_newest_writes_cannot_be_restored(archive, capsys, n
     assert status == 2 and "cannot restore its newest writes" in err
 
 
+def test_status_lists_the_segments_whose_base_is_missing(archive, capsys):
+    def periods():
+        status, out, err = command(capsys, "status", archive.directory, "-o", "json")
+        first = json.loads(out)["spans"][0]
+        return status, (first["restores"], first["from"]), bool(err)
+
+    archive.poll(101, put("a"))
+    archive.base(102)
+    assert periods() == (0, ("all", {"time_ms": 100_000, "revision": 2}), False)
+    (archive.directory / "0000000001.qbase").unlink()
+    assert periods() == (0, ("nothing", None), True)
+
+
+def test_writes_after_the_last_moment_are_reported_and_can_be_chosen(archive, tmp_path, capsys):
+    save = ("save", tmp_path / "backup", "--force", "--from", archive.directory)
+    assert "later writes" not in command(capsys, *save)[1]
+    archive.poll(200, put("a"), put("b"), is_behind=True)
+    assert "00:01:40.000Z, and later writes up to revision 4" in command(capsys, *save)[1]
+    assert "2 later log entries" in command(capsys, "status", archive.directory)[1]
+    assert command(capsys, *save, "--revision", 3)[0] == 0
+    assert hash_of((tmp_path / "backup").read_bytes()) == expected(archive, 3)
+    status, _, err = command(capsys, *save, "--revision", 5)
+    assert status == 1 and "ends at revision 4" in err
+
+
+def test_a_replay_needs_no_space_for_compacted_values(archive, tmp_path, monkeypatch):
+    monkeypatch.setattr(replay, "_GARBAGE_BYTES_MIN", 0)
+    archive.apply(encode_command(CommandKind.FORMAT, b""))
+    for time_s in range(101, 121):
+        archive.apply(*(put(f"k{n}", "v" * 500_000) for n in range(4)))
+        compaction = CompactionRequest(revision=archive.store.revision).SerializeToString()
+        archive.poll(time_s, encode_command(CommandKind.COMPACT, compaction))
+    (work := tmp_path / "work").mkdir()
+    sizes = []
+
+    def measure(*_):
+        with suppress(FileNotFoundError):
+            sizes.append(sum(path.stat().st_size for path in work.rglob("*")))
+
+    replay.save(surveyed(archive.directory), None, str(work), io.BytesIO(), measure)
+    assert 2_000_000 < max(sizes) < 20_000_000  # of 40 MB
+
+
 def test_files_that_expire_during_a_survey_are_not_damage(archive):
     for time_s in (101, 102, 103):
         archive.apply(put("a"))
@@ -177,9 +232,9 @@ def test_files_that_expire_during_a_survey_are_not_damage(archive):
 
     def delete_after_the_first_segment(stage, fraction):
         if fraction > 2 / 8:
-            delete_before(str(archive.directory), 103_000, no_progress)
+            delete_before(str(archive.directory), 103_000, no_progress, now_ms=103_000)
 
-    survey = Survey(str(archive.directory), on_progress=delete_after_the_first_segment)
+    survey = Survey(newest_files(archive.directory), on_progress=delete_after_the_first_segment)
     assert not survey.damage and [span.first.revision for span in survey.spans] == [5]
 
 
@@ -219,9 +274,9 @@ def test_every_flipped_bit_and_every_cut_is_found(archive):
         whole = path.read_bytes()
         for offset in range(len(whole)):
             flip(path, offset)
-            assert (survey := Survey(str(archive.directory))).damage and not survey.plan, (path, offset)
+            assert (survey := surveyed(archive.directory)).damage and not survey.plan, (path, offset)
             path.write_bytes(whole[:offset])
-            assert (survey := Survey(str(archive.directory))).damage and not survey.plan, (path, offset)
+            assert (survey := surveyed(archive.directory)).damage and not survey.plan, (path, offset)
             path.write_bytes(whole)
 
 
@@ -237,7 +292,7 @@ def test_damage_costs_only_the_moments_up_to_the_next_base(archive, capsys):
     status, _, err = command(capsys, "status", archive.directory)
     assert status == 2 and "0000000001.qlog is damaged at byte" in err
     (archive.directory / "0000000002.qlog").unlink()
-    assert "between 1 and 3 are missing" in Survey(str(archive.directory)).damage[1]
+    assert "between 1 and 3 are missing" in surveyed(archive.directory).damage[1]
 
 
 def test_an_earlier_base_replaces_a_damaged_one(archive):
@@ -255,10 +310,10 @@ def test_the_writer_resumes_after_a_tail_that_is_torn_anywhere(archive, tmp_path
     for size_bytes in range(len(whole) + 1):
         copy = shutil.copytree(archive.directory, tmp_path / str(size_bytes))
         (copy / "0000000002.qlog.open").write_bytes(whole[:size_bytes])
-        before = Survey(str(copy))
+        before = surveyed(copy)
         writer = Writer(str(copy), 1000)
         writer.recover()
-        after = Survey(str(copy))
+        after = surveyed(copy)
         assert not before.damage and not after.damage and not list(copy.glob("*.open"))
         assert before.plan.through == after.plan.through == writer.index
         indexes.append(writer.index)
@@ -280,11 +335,19 @@ def test_a_stale_copy_of_an_open_segment_is_ignored(archive):
     assert spans(archive) == [(2, 3, True)]
 
 
-def test_retention_keeps_the_period_and_the_last_usable_base(archive):
-    def numbers_left(time_s):
-        delete_before(str(archive.directory), time_s * 1000, no_progress)
-        return sorted({file.number for file in files.list_files(str(archive.directory))})
+def numbers_left_in(archive, time_s, **more):
+    delete_before(str(archive.directory), time_s * 1000, no_progress, now_ms=10_000_000, **more)
+    return sorted({file.number for file in files.list_files(str(archive.directory))})
 
+
+def test_a_base_from_the_future_does_not_end_the_retention(archive):
+    for time_s in (200, 99_999, 300, 400):
+        archive.base(time_s)
+    assert numbers_left_in(archive, 350) == [4, 5]
+
+
+def test_retention_keeps_the_period_and_the_last_usable_base(archive):
+    numbers_left = partial(numbers_left_in, archive)
     for time_s in (200, 300, 1, 400):  # the clock is wrong for one base
         archive.apply(put("a"))
         archive.base(time_s)
@@ -299,6 +362,6 @@ def test_a_later_version_is_refused(archive):
     header = files.pack_record(ArchiveHeader(version=2).SerializeToString())
     archive.writer.close()
     (archive.directory / "0000000002.qlog.open").write_bytes(files.MAGIC + header)
-    for use in (lambda: Survey(str(archive.directory)), archive.writer.recover):
+    for use in (lambda: surveyed(archive.directory), archive.writer.recover):
         with pytest.raises(files.ArchiveRefused, match="has version 2"):
             use()

@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from quorumlog_server.archive.files import VERSION
-from quorumlog_server.archive.survey import Survey, Target
-from tests.server.archive.archives import hash_of, restored, saved
+from quorumlog_server.archive.survey import Target
+from tests.server.archive.archives import hash_of, restored, saved, surveyed
 
 
 @pytest.mark.parametrize("version", range(1, VERSION + 1))
 def test_a_recorded_archive_restores_every_revision(version, tmp_path):
     directory = shutil.copytree(Path(__file__).parent / "data" / f"version-{version}", tmp_path / "archive")
     hashes = {int(key): value for key, value in json.loads((directory / "hashes.json").read_text()).items()}
-    assert not Survey(str(directory)).damage and len(hashes) == 10
+    assert not surveyed(directory).damage and len(hashes) == 10
     for revision, expected in hashes.items():
         assert hash_of(saved(directory, Target(revision=revision))) == (revision, expected)
 

@@ -1,0 +1,147 @@
+"""The archives in a directory, and which of them is the newest.
+
+An archive follows one cluster. A directory has several after a restore, and so does a copy that was also the
+target of an archiver's earlier directory. The numbers of files say nothing about their order then, and one
+clock reading is no proof. An archive *supersedes* another only in these cases:
+
+    one directory     the archiver has begun it later there, which it does only for a restored cluster
+    one cluster       it reaches at least as far in the log, and the clock agrees
+    a restore         its cluster was restored from the other's, and it began after the other had ended
+
+If none supersedes all others, directly or not, the user must choose. So the archive of a cluster that was
+wiped, or is a stranger, never passes for the newest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import NamedTuple
+
+from kvstore.pb.archive_pb2 import ArchiveHeader, ArchiveOrigin, ArchiveRecord
+from quorumlog_server.archive.files import BASE, File, FileDamaged, list_files
+
+
+class Position(NamedTuple):
+    log_index: int = 0
+    time_ms: int = 0
+
+
+class Archive:
+    """The files of one archive. Its methods raise ArchiveRefused and OSError."""
+
+    def __init__(self) -> None:
+        self.files: list[File] = []
+        self.header = ArchiveHeader()
+        """The last one that is intact. Its version is 0 if there is none."""
+        self.began_ms = 0
+        self.incarnations: set[int] = set()
+        self.last_header = Position()
+        """That of the last segment."""
+        self._last_base = Position()
+        self._end: Position | None = None
+
+    @property
+    def number(self) -> int:
+        """The name by which users choose it."""
+        return self.header.first_number or self.files[0].number
+
+    def add(self, file: File, header: ArchiveHeader | None) -> None:
+        self.files.append(file)
+        self._end = None
+        if header is not None:
+            self.header, self.began_ms = header, self.began_ms or header.time_ms
+            self.incarnations.update(member.incarnation for member in header.origin.members)
+            if file.kind == BASE:
+                self._last_base = Position(header.index, header.time_ms)
+            else:
+                self.last_header = Position(header.index, header.time_ms)
+
+    @property
+    def end(self) -> Position:
+        """How far it reaches. This reads its last segment."""
+        if self._end is None:
+            last = self.last_header
+            for segment in [file for file in self.files if file.kind != BASE][-1:]:
+                with suppress(FileDamaged, FileNotFoundError):
+                    for record in map(ArchiveRecord.FromString, islice(segment.payloads(), 1, None)):
+                        last = Position(record.index, record.time_ms)
+            self._end = max(last, self._last_base)
+        return self._end
+
+    def is_continued_by(self, file: File, header: ArchiveHeader) -> bool:
+        own = self.header
+        if (header.directory_id, header.first_number) != (own.directory_id, own.first_number):
+            return False
+        if header.directory_id:
+            return True
+        # The archives of 0.12.0 have no ids. All begin at 1, so in a copy one may overwrite part of another.
+        if difference(own.origin, header.origin):
+            return False
+        if file.kind == BASE and header.index < self._last_base.log_index:
+            return False
+        reached = self.last_header if header.time_ms >= self.last_header.time_ms else self.end
+        return header.index >= reached.log_index
+
+    def has_cluster_of(self, other: Archive) -> bool:
+        is_same_id = self.header.origin.cluster_id == other.header.origin.cluster_id
+        return is_same_id and not self.incarnations.isdisjoint(other.incarnations)
+
+    def supersedes(self, other: Archive) -> bool:
+        if self.header.directory_id == other.header.directory_id != 0:
+            return self.number > other.number
+        if self.has_cluster_of(other):
+            return self.end.log_index >= other.end.log_index and self.end.time_ms >= other.end.time_ms
+        is_restored = self.header.origin.parent_cluster_id == other.header.origin.cluster_id != 0
+        return is_restored and self.began_ms >= other.end.time_ms
+
+
+def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str:
+    """Return what shows that `origin` is another cluster than `known`; "" if nothing does."""
+    if origin.cluster_id != known.cluster_id:
+        return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
+    before = {member.id: member.incarnation for member in known.members}
+    if {each.incarnation == before[each.id] for each in origin.members if each.id in before} == {False}:
+        return "this cluster has the same id, but all its data directories are new"
+    return ""
+
+
+def archives_in(directory: str) -> list[Archive]:
+    """Return the archives in the order of their last files. Raises ArchiveRefused, OSError."""
+    archives: list[Archive] = []
+    for file in list_files(directory):
+        try:
+            if (header := file.header()) is None:
+                continue
+        except FileNotFoundError:  # it has just expired
+            continue
+        except FileDamaged:
+            header = None
+        fitting = [each for each in archives if header and each.is_continued_by(file, header)]
+        if not fitting and archives and not (header and archives[-1].header.version):
+            # Without a header, a file goes with its neighbour.
+            fitting = archives[-1:] if file.number <= archives[-1].files[-1].number + 1 else []
+        archive = max(fitting, key=lambda each: each.last_header, default=Archive())
+        archive.add(file, header)
+        archives = [*(each for each in archives if each is not archive), archive]
+    return archives
+
+
+def newest_of(archives: Sequence[Archive]) -> Archive | None:
+    """Return the archive that supersedes all others; None if there is no such one."""
+    for candidate in reversed(archives):
+        reached = [candidate]
+        for later in reached:
+            reached += [each for each in archives if each not in reached and later.supersedes(each)]
+        if len(reached) == len(archives):
+            return candidate
+    return None
+
+
+def is_successor(origin: ArchiveOrigin, archives: Sequence[Archive]) -> bool:
+    """Return whether a cluster is new to these archives, and was restored from one of their clusters, or from
+    the same as one of them."""
+    known = [archive.header.origin for archive in archives]
+    family = {number for each in known for number in (each.cluster_id, each.parent_cluster_id)} - {0}
+    return origin.parent_cluster_id in family and all(difference(each, origin) for each in known)
