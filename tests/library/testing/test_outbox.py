@@ -132,7 +132,7 @@ def test_a_lost_response_and_a_crash_of_the_relay_each_repeat_a_call(database) -
         calls.append(query["op"])
         return Response(200, "{}")
 
-    services = {"http://mail.example/send": send}
+    services = {"http://mail.example/send": send, "kafka://orders": []}
     database.everywhere(order, start=start, services=services, check=lambda _: counts.append(len(calls)))
     # No fault; the worker or the relay crashes after the claim, or after the delivery; a lost response.
     assert counts[:6] == [1, 1, 1, 2, 2, 2]
@@ -202,7 +202,7 @@ def test_mistakes_in_the_test_are_explained(database) -> None:
 
     with pytest.raises(AssertionError, match="the same workflow id in each run"):
         database.everywhere(order, start=start)
-    with pytest.raises(AssertionError, match="order has not begun"):
+    with pytest.raises(AssertionError, match="order has not begun"), pytest.warns(match="pass `outbox`"):
         database.everywhere(order, start=start, outbox=None)
     with pytest.raises(TypeError, match="also gives it its arguments"):
         database.everywhere(order, 1, start=start)

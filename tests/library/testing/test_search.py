@@ -255,11 +255,6 @@ def test_nondeterminism_is_explained() -> None:
         testing.everywhere(counts_its_starts, fresh=made.clear, check=passes)
 
 
-async def test_a_test_with_an_event_loop_learns_what_to_write() -> None:
-    with pytest.raises(RuntimeError, match="call it in a test with `def`, not `async def`"):
-        testing.everywhere(weighs, Parcel(weight=3), check=passes)
-
-
 def test_the_worker_also_crashes_around_the_beginning_of_a_step() -> None:
     with pytest.raises(AssertionError) as error:
         testing.everywhere(notes, 1, check=lambda outcome: False)

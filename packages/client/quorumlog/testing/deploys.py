@@ -8,12 +8,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from ..databases import Source
+from ..outbox import Relay
 from ..values import InvalidValue, result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from ..workflows.serialization.arguments import decode_result
 from .faults import MAY_ROLL_BACK, Fault, faults_at, stops_during_rollback
 from .runner import AnyWorkflow, Outcome, Runner, RunResult, asynchronous, set_up
-from .world import Service
+from .services import Service
 
 _HINTS: Final = {
     r"No worker of .* has a workflow called": (
@@ -54,7 +55,7 @@ def across_deploy(
     workers: Sequence[Workflows | SyncWorkflows] = (),
     rounds: int | None = None,
     cancels: bool = False,
-    outbox: Source | None = None,
+    outbox: Source | Relay | None = None,
     start: Callable[[], object] | None = None,
 ) -> int:
     """Stop a workflow's old code at every point, and check that the new code brings it to an end.
@@ -89,14 +90,14 @@ def across_deploy(
     if before is after or before._settings.service != after._settings.service:
         raise ValueError("the old and the new workflow must belong to two `Workflows` with the same name")
     setup = set_up(old, arguments, services, events, messages, workers, rounds, outbox, start)
-    runner = Runner(setup._replace(successor=asynchronous(new)), fresh)
-    for faults in _deploys(runner):
-        is_checked = cancels or faults[0].kind != "cancel"
-        run = runner.run(faults, check if is_checked else None)
-        if run.error is not None:
-            raise AssertionError(_report(faults, run, run.error)) from run.error
-        if run.outcome is not None and (resumed := after._functions.get(setup.workflow.name)):
-            _check_result(run.outcome, resumed.function)
+    with Runner(setup._replace(successor=asynchronous(new)), fresh) as runner:
+        for faults in _deploys(runner):
+            is_checked = cancels or faults[0].kind != "cancel"
+            run = runner.run(faults, check if is_checked else None)
+            if run.error is not None:
+                raise AssertionError(_report(faults, run, run.error)) from run.error
+            if run.outcome is not None and (resumed := after._functions.get(asynchronous(old).name)):
+                _check_result(run.outcome, resumed.function)
     return runner.runs
 
 

@@ -132,13 +132,15 @@ class Injector:
         self.trace: list[str] = []
         self.late: dict[str, Action] = {}
         """Delayed calls, which arrive after the workflow has ended."""
+        self.has_failed_a_step = False
+        """Whether a fault has been injected that may make a step refuse, or fail for good."""
         self.failure: Exception | None = None
         """The last exception that a step has raised."""
         self._faults = dict(faults)
         self._crash = crash
         self._cancel = cancel
         self._seen: Counter[Event] = Counter()
-        self._refuses: set[str] = set()
+        self._refuses: set[Event] = set()
         """Steps that refuse when they are called again."""
         self._lasting: dict[Event, Kind] = {}
         """The faults that hit every further attempt of a step."""
@@ -149,6 +151,8 @@ class Injector:
         self._seen[event] += 1
         self.trace.append(f"    {event.text}")
         kind = self._faults.get(self.events[-1])
+        self.has_failed_a_step |= kind in (MAY_ROLL_BACK - {"cancel"}) | {"late call"}
+        self.has_failed_a_step |= kind == "lost response" and event.is_limited
         if kind == "crash":
             self.trace[-1] += " <- the worker crashes here"
             self._crash()
@@ -164,23 +168,22 @@ class Injector:
 
     def before_step(self, step: Event, kind: Kind | None, action: Action) -> None:
         """Raise the exception that stands for a fault at the beginning of a step, if there is one."""
-        name = step.text
         if kind == "timeout":
             self.trace[-1] += " <- it hangs beyond its timeout"
         if self._lasts(step, kind, "all attempts fail"):
             self.trace[-1] += " <- it fails before it does anything, in every attempt"
             raise ConnectionError("failure injected by the test")
-        if kind == "refusal" or name in self._refuses:
+        if kind == "refusal" or step in self._refuses:
             self.trace[-1] += " <- it refuses"
             raise Refused("refusal injected by the test")
         if kind == "failure":
             self.trace[-1] += " <- it fails before it does anything, and then refuses"
-            self._refuses.add(name)
+            self._refuses.add(step)
             raise ConnectionError("failure injected by the test")
         if kind == "late call":
             self.trace[-1] += " <- the call is delayed, so it is retried, and then refuses"
-            self._refuses.add(name)
-            self.late[name] = action
+            self._refuses.add(step)
+            self.late[step.text] = action
             raise ConnectionError("delay injected by the test")
 
     def after_step(self, step: Event, kind: Kind | None) -> None:

@@ -52,28 +52,29 @@ class WaitsForever(RuntimeError):
     """The code under test makes no progress."""
 
 
-class _Call:
-    """A call of the code under test. The tasks and timers that it creates belong to it too."""
+class Call:
+    """A call of the code under test. The tasks and timers that it creates belong to it too.
 
-    def __init__(self, name: str) -> None:
+    With `is_background`, what it leaves running is never cancelled, and never keeps the clock from jumping.
+    With `outlives_crashes`, a crash also spares the tasks that the library creates for it.
+    """
+
+    def __init__(self, name: str, *, is_background: bool = False, outlives_crashes: bool = False) -> None:
         self.name = name
-        self.task: Any = asyncio.current_task()
+        self.is_background = is_background
+        self.outlives_crashes = outlives_crashes
+        self.task: Any = None
         self.futures: dict[Any, str] = {}
         """Its pending futures that may stand for I/O, each with the module that has created it."""
 
+    def in_copy_of(self, context: Context) -> Context:
+        """Return a copy of a context whose tasks and timers belong to this call."""
+        context = context.copy()
+        context.run(_CALL.set, self)
+        return context
 
-_CALL: Final[ContextVar[_Call | None]] = ContextVar("call", default=None)
 
-
-class _Selector(selectors.DefaultSelector):
-    """Leaves it to the loop how to wait."""
-
-    def __init__(self, wait: Callable[[Callable[[float], Ready], float | None], Ready]) -> None:
-        super().__init__()
-        self._wait = wait
-
-    def select(self, timeout: float | None = None) -> Ready:
-        return self._wait(super().select, timeout)
+_CALL: Final[ContextVar[Call | None]] = ContextVar("call", default=None)
 
 
 class IoLoop(asyncio.SelectorEventLoop):
@@ -82,13 +83,22 @@ class IoLoop(asyncio.SelectorEventLoop):
     _scheduled: list[Any]
     """The base class's heap of timers. asyncio has no public way to inspect or move them."""
 
+    _selector: Any
+
     def __init__(self) -> None:
-        self._now_s = 0.0
-        self._calls: dict[_Call, None] = {}
+        super().__init__()
+        self.begin(0.0)
+
+    def begin(self, now_s: float) -> None:
+        """Take control of the clock and of all waiting."""
+        self.on_idle: Callable[[], bool] = lambda: False
+        """Called before the clock jumps. It returns whether it has found more work for the present."""
+        self._now_s = now_s
+        self._calls: dict[Call, None] = {}
         self._tasks_of_calls: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._lasting_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._blocking: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
-        self._files = _Selector(self._wait)
-        super().__init__(self._files)
+        self._selector.select = partial(self._wait, self._selector.select)
         # A float is this precise for a century. With a finer resolution, a due timer might never fire.
         self._clock_resolution = 1e-6
         self.note_progress()
@@ -98,7 +108,8 @@ class IoLoop(asyncio.SelectorEventLoop):
     def run(self, main: Awaitable[Result]) -> Result:
         """Return the result of `main`, or raise WaitsForever. Blocking functions may call this too."""
         task = asyncio.ensure_future(main, loop=self)
-        task.add_done_callback(lambda _: self.stop())
+        is_waiting = True
+        task.add_done_callback(lambda _: self.stop() if is_waiting else None)
         self.note_progress()
         try:
             while self._blocking or not task.done():
@@ -107,6 +118,7 @@ class IoLoop(asyncio.SelectorEventLoop):
                 else:
                     self.run_forever()
         finally:
+            is_waiting = False
             task.cancel()
         return task.result()
 
@@ -114,7 +126,7 @@ class IoLoop(asyncio.SelectorEventLoop):
         self, executor: Any, func: Callable[[*Arguments], Result], *args: *Arguments
     ) -> asyncio.Future[Result]:
         """Call `func` in this thread while the loop is stopped, so that runs are deterministic."""
-        result = super().create_future()
+        result = asyncio.Future[Result](loop=self)
         self._blocking.append((partial(func, *args), result))
         self.stop()
         return result
@@ -131,11 +143,14 @@ class IoLoop(asyncio.SelectorEventLoop):
         else:
             if not result.done():
                 result.set_result(value)
+            elif asyncio.iscoroutine(value):
+                value.close()
 
     @contextmanager
-    def calling(self, name: str) -> Iterator[None]:
-        """Let the block await real I/O. `name` says what it does, for messages."""
-        call = _Call(name)
+    def calling(self, what: str | Call) -> Iterator[None]:
+        """Let the block await real I/O. A text says what it does, for messages."""
+        call = Call(what) if isinstance(what, str) else what
+        call.task = call.task or asyncio.current_task()
         self._calls[call] = None
         token = _CALL.set(call)
         try:
@@ -146,18 +161,17 @@ class IoLoop(asyncio.SelectorEventLoop):
                 _CALL.reset(token)
 
     def create_future(self) -> asyncio.Future[Any]:
-        future, call = super().create_future(), _CALL.get()
-        if call is not None and call in self._calls:
-            creator = sys._getframe(1).f_globals.get("__name__", "")
-            if not creator.startswith(_NEVER_IO):
-                call.futures[future] = creator
-        return future
+        """A driver may keep this method, and call it after a borrowed loop has got its own class back."""
+        return new_future(self, sys._getframe(1).f_globals.get("__name__", ""))
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task = super().create_task(coro, **options)
         context: Context | None = options.get("context")
-        if (_CALL.get() if context is None else context.get(_CALL)) is not None:
+        call = _CALL.get() if context is None else context.get(_CALL)
+        if call is not None:
             self._tasks_of_calls.add(task)
+        if (call and call.outlives_crashes) or asyncio.current_task(self) in self._lasting_tasks:
+            self._lasting_tasks.add(task)
         return task
 
     async def cancel_tasks(self) -> None:
@@ -166,9 +180,13 @@ class IoLoop(asyncio.SelectorEventLoop):
         A task counts as a pool's if a call has left it behind, and it is not in `asyncio.sleep`.
         """
         for timer in self._scheduled:
-            if _is_sleep(timer) and self._is_left_behind(timer):
+            if _is_sleep(timer) and self._is_left_behind(timer) and not _is_background(timer):
                 timer._args[0].cancel()
-        if tasks := asyncio.all_tasks(self) - {*self._tasks_of_calls, asyncio.current_task()}:
+        if tasks := asyncio.all_tasks(self) - {
+            *self._tasks_of_calls,
+            *self._lasting_tasks,
+            asyncio.current_task(),
+        }:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=CANCEL_S_MAX)
@@ -176,6 +194,7 @@ class IoLoop(asyncio.SelectorEventLoop):
     def shut_down(self) -> None:
         """Cancel all tasks, and close the loop."""
         self._tasks_of_calls.clear()
+        self._lasting_tasks.clear()
         with suppress(WaitsForever):
             self.run(self.cancel_tasks())
         self.close()
@@ -185,10 +204,10 @@ class IoLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._now_s
 
-    def reset_time(self) -> None:
-        """Set the clock back to 0. Pending timers keep their remaining time."""
-        self._postpone(self._scheduled, -self._now_s)
-        self._now_s = 0.0
+    def set_time(self, now_s: float) -> None:
+        """Set the clock. Pending timers keep their remaining time."""
+        self._postpone(self._scheduled, now_s - self._now_s)
+        self._now_s = now_s
 
     def note_progress(self) -> None:
         """Begin to count towards TURNS_MAX and IO_WAIT_S_MAX again."""
@@ -205,7 +224,7 @@ class IoLoop(asyncio.SelectorEventLoop):
         waiting = next(filter(self._may_wait_for_io, self._calls), None)
         if waiting is None:
             ready = select(0)  # a thread may have delivered its result and ended since the first look
-            if not ready:
+            if not (ready or self.on_idle()):
                 self._jump()
             return ready
         left_s = IO_WAIT_S_MAX - self._waited_s
@@ -221,10 +240,10 @@ class IoLoop(asyncio.SelectorEventLoop):
         self._now_s += waited_s
         return ready
 
-    def _may_wait_for_io(self, call: _Call) -> bool:
+    def _may_wait_for_io(self, call: Call) -> bool:
         call.futures = {future: creator for future, creator in call.futures.items() if not future.done()}
         awaited = [creator for future, creator in call.futures.items() if future._callbacks]
-        has_sockets = len(self._files.get_map()) > 1  # the loop has one of its own
+        has_sockets = len(self._selector.get_map()) > 1  # the loop has one of its own
         if any(creator not in _PRIMITIVES for creator in awaited):
             return has_sockets or threading.active_count() > 1
         # If the call itself sleeps, those who wait are the idle tasks of a pool that it has opened.
@@ -254,11 +273,24 @@ class IoLoop(asyncio.SelectorEventLoop):
 
     def _is_housekeeping(self, timer: Any) -> bool:
         is_engine = (getattr(timer._callback, "__module__", None) or "").startswith(_ENGINE)
-        return self._is_left_behind(timer) and not (is_engine or _is_sleep(timer))
+        return self._is_left_behind(timer) and (_is_background(timer) or not (is_engine or _is_sleep(timer)))
 
     def _is_left_behind(self, timer: Any) -> bool:
         call = timer._context.get(_CALL)
         return call is not None and call not in self._calls
+
+
+def new_future(loop: asyncio.AbstractEventLoop, creator: str = "") -> asyncio.Future[Any]:
+    """Return a future for the module `creator`, and note it if the current call may await I/O with it."""
+    future, call = asyncio.Future[Any](loop=loop), _CALL.get()
+    if call and isinstance(loop, IoLoop) and call in loop._calls and not creator.startswith(_NEVER_IO):
+        call.futures[future] = creator
+    return future
+
+
+def _is_background(timer: Any) -> bool:
+    call = timer._context.get(_CALL)
+    return call is not None and call.is_background
 
 
 def _is_sleep(timer: Any) -> bool:

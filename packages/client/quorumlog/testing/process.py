@@ -10,19 +10,23 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from .._protocol.errors import NotFound
 from .._protocol.limits import REQUEST_BYTES_MAX
 from ..errors import Rejected, Unavailable
 from ..http import Reply
-from ..workflows import WorkflowClient, Workflows
+from ..workflows import Workflows
 from ..workflows.calls.service_client import ServiceClient
 from ..workflows.execution.attempts import Attempts
-from ..workflows.execution.execution import Execution
-from ..workflows.journal.connection import Answer
+from ..workflows.execution.execution import _IRREVERSIBLE, Execution
+from ..workflows.journal.connection import Answer, Cluster
+from ..workflows.replay.identity import is_call_of_workflow
 from ..workflows.replay.outcomes import Ended
 from ..workflows.replay.scopes import Operation
 from ..workflows.signals import Gone
+from ..workflows.steps.invocations import Invocation
 from ..workflows.worker.worker import Worker
 from .faults import Action, Event, Kind, writes_of
+from .io_loop import CANCEL_S_MAX
 from .relay import SimulatedRelay
 from .world import TIMED, TimedAttempt
 
@@ -36,6 +40,12 @@ ROUNDS_MAX: Final = 100
 OVERDUE_S: Final = 2.0
 """By how much a step that is made to hang exceeds its timeout: more than the first backoff, so that it ends
 after its retry."""
+_CANNOT_ROLL_BACK: Final = _IRREVERSIBLE.partition("{")[0]
+_INTERRUPTED: Final = "its worker stopped during the last attempt"
+
+
+class HaltedByFault(Exception):
+    """The test has made a step fail after a point of no return, and the workflow has halted as it should."""
 
 
 class Process:
@@ -48,33 +58,28 @@ class Process:
         """The tasks of the attempts that are running."""
         self.limited: set[str] = set()
         """The steps with a limit of attempts, as GID/ID/action. They may fail any number of times."""
-        self._clients: dict[WorkflowClient, ServiceClient] = {}
+        self._clients: dict[object, ServiceClient] = {}
         self._coordinator = simulation.coordinator
         self.killed: asyncio.Future[None] = simulation.loop.create_future()
         self._worker_ids: set[str] = set()
-        self.relay = (
-            None if simulation.setup.outbox is None else SimulatedRelay(self, simulation.setup.outbox)
-        )
-
-    def wake_relay(self) -> None:
-        if self.relay is not None:
-            self.relay.wake()
+        self.relay = SimulatedRelay(self)
 
     def worker_of(self, flows: Workflows) -> Worker:
         """Return the worker of a service, after starting it if necessary."""
         if flows not in self.workers:
             context = self.simulation.context
             settings = flows._settings._replace(attempts_max=FAILURES_MAX)
-            worker = self.workers[flows] = Worker(settings, self, self.simulation.world, context)
+            world = self.simulation.world.of(flows, self.simulation.network)
+            worker = self.workers[flows] = Worker(settings, self, world, context)
             worker.execution_class = partial(_Observed, self)  # type: ignore[assignment]
             asyncio.create_task(self._open(worker), context=context.copy())  # noqa: RUF006
         return self.workers[flows]
 
-    def client_of(self, client: WorkflowClient) -> ServiceClient:
+    def client_of(self, owner: object, service: str, cluster: Cluster) -> ServiceClient:
         """Return what sends a client's requests to the coordinator in memory."""
-        if client not in self._clients:
-            self._clients[client] = ServiceClient(client.name, self, client._cluster, Context())
-        return self._clients[client]
+        if owner not in self._clients:
+            self._clients[owner] = ServiceClient(service, self, cluster, Context())
+        return self._clients[owner]
 
     async def _open(self, worker: Worker) -> None:
         with suppress(Unavailable):  # the process has crashed
@@ -98,11 +103,17 @@ class Process:
                 for execution in [*worker.executions.values()]:
                     execution.abandon()
 
+    async def close_clients(self) -> None:
+        for each in [*self.workers.values(), *self._clients.values()]:
+            await each.close()
+
     async def end(self) -> None:
         """Kill the process, wait until nothing of it is left, and end its leases."""
         self.kill()
-        for each in [*self.workers.values(), *self._clients.values()]:
-            await each.close()
+        await self.close_clients()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CANCEL_S_MAX), self.relay.using_database:
+                pass
         await self.simulation.loop.cancel_tasks()
         for worker_id in self._worker_ids:
             self._coordinator.leave(worker_id)
@@ -124,6 +135,8 @@ class Process:
             if not self.killed.done():
                 try:
                     return Reply(200, json.dumps(await self._answer(route, json.loads(body))))
+                except NotFound as error:
+                    return Reply(404, json.dumps({"error": str(error)}))
                 except Rejected as error:
                     text = str(error).removeprefix(f"transaction {gid}: ")  # the caller adds that again
                     return Reply(409, json.dumps({"error": text}))
@@ -143,6 +156,8 @@ class Process:
             return {"answers": [self._command(service, worker, each) for each in request["commands"]]}
         if request.get("prevent_start"):
             coordinator.prevent_start(service, request["gid"])
+        if "gid" in request and request["gid"] not in coordinator.records and self is self.simulation.outside:
+            raise NotFound(f"there is no transaction {request['gid']}")
         if request.get("gid") not in coordinator.records:  # it may be a workflow that the test does not run
             return {}
         if route == "message":
@@ -191,8 +206,28 @@ class _Observed(Execution):
         try:
             return await super().run(*arguments)
         except Exception as error:  # it has halted, and nobody may be waiting for it
-            self._simulation.fail(error)
+            self._simulation.fail(HaltedByFault() if self._is_halted_by_fault(str(error)) else error)
             raise Gone from None
+
+    def _is_halted_by_fault(self, why: str) -> bool:
+        """A crash fails a step for good too, if that was in its last attempt."""
+        return _CANNOT_ROLL_BACK in why and (
+            self._simulation.injector.has_failed_a_step or _INTERRUPTED in why
+        )
+
+    def _can_fail(self, attempts: Attempts) -> bool:
+        """Return whether the test may make a step refuse or fail for good.
+
+        Not during a rollback, of which it may be a part. Nor a call of a workflow that exists already: that
+        would go on, whereas its refusal means that it was rolled back.
+        """
+        records = self._simulation.coordinator.records
+        tested, action = records.get(self._simulation.gid), attempts._work.action
+        if tested and tested.run.is_aborting:
+            return False
+        if isinstance(action, Invocation) and is_call_of_workflow(attempts.operation.entry):
+            return not any(isinstance(each, str) and each in records for each in action._arguments[:2])
+        return True
 
     def start(self, operation: Operation) -> None:
         operation.may_have_run |= self._simulation.setup.is_saga  # that also compensates a refused step
@@ -207,13 +242,14 @@ class _Observed(Execution):
         assert task is not None
         name = f"{entry.undo} (compensation)" if attempts.is_undo else entry.name
         is_call = not attempts.is_undo and entry.type in ("step", "transaction", "post")
-        step = Event(name, f"{self.gid}/{entry.id}", is_limited=work.retry.attempts is not None)
-        if step.is_limited:
+        can_fail, is_limited = is_call and self._can_fail(attempts), work.retry.attempts is not None
+        step = Event(name, f"{self.gid}/{entry.id}", is_limited=is_limited and can_fail)
+        if is_limited:
             process.limited.add(f"{step.step_id}/action")
         begins = step._replace(
             text=f"{name} begins",
-            is_step=is_call,
-            is_sent=is_call and entry.type == "post",
+            is_step=can_fail,
+            is_sent=can_fail and entry.type == "post",
             is_timed=work.timeout_s is not None,
         )
         kind = process.reach(begins)
@@ -230,7 +266,7 @@ class _Observed(Execution):
             raise
         finally:
             process.steps.discard(task)
-            process.wake_relay()
+            process.relay.wake()
         injector.after_step(step, process.reach(step._replace(text=f"{name} is done", is_finished=is_call)))
         return result
 

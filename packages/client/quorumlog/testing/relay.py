@@ -1,18 +1,17 @@
-"""A simulated relay: the real poller and transports, on the test's own outbox table.
+"""A simulated relay: the real poller and transports, on the test's own outbox tables.
 
 Each delivery has two events: the message is claimed, and it is delivered. The relay can crash at both, which
 leaves a lease in the table, and at the second its response can be lost.
 
 A real relay polls forever, so a run would never be idle. This one polls when a step has ended or a workflow
-has begun, and when a retry or a lease is due.
+has begun, when `start` has added a message, and when a retry or a lease is due.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
@@ -21,30 +20,27 @@ from unittest.mock import patch
 
 from .._protocol.redaction import redact_url
 from .._protocol.trace_context import TraceContext, trace_fields
-from ..databases import Database, Source, transact, use
+from ..databases import Database
 from ..errors import Rejected
 from ..http import Reply
-from ..io import LoopIo
 from ..outbox import table
 from ..outbox.brokers.workflows import MESSAGE_URL, START_URL, START_WITH_FINGERPRINT_URL, WorkflowRequests
 from ..outbox.destinations import BROKERS
-from ..outbox.relay import poller, scanner
-from ..outbox.relay.calls import Calls
-from ..outbox.relay.credentials import Credentials
+from ..outbox.names import consumer_of
+from ..outbox.relay import partitions, poller, scanner
+from ..outbox.relay.leases import next_state
 from ..outbox.results import SUCCESS, AttemptResult, Verdict, failed
-from ..outbox.table import Message
+from ..outbox.table import ASKING, REVERSING, Message
 from ..tls import TlsFiles
 from ..workflows.signals import Gone
 from .faults import Event
+from .outboxes import POLL_S, TIMEOUT_S, Outbox
 
 if TYPE_CHECKING:
     from .process import Process
 
 Result = TypeVar("Result")
 
-TIMEOUT_S: Final = 10.0
-"""The default of `Relay`. With it, a lease lasts half a minute."""
-POLL_S: Final = 0.01
 FAILURES_MAX: Final = 3
 """After this many failures of a message while nothing else happens, the run does not wait for it."""
 
@@ -55,7 +51,7 @@ def outbox_clock(seconds: Callable[[], float]) -> Iterator[None]:
     began_ns = (table.now_ms() + 1) * 1_000_000
     clock = SimpleNamespace(monotonic=seconds, time_ns=lambda: began_ns + round(seconds() * 1e9))
     with ExitStack() as patches:
-        for module in (table, scanner, poller):
+        for module in (table, scanner, poller, partitions):
             patches.enter_context(patch.object(module, "time", clock))
         yield
 
@@ -65,23 +61,26 @@ class _Crash(Exception):
 
 
 class SimulatedRelay:
-    """The relay of one process. It is also the network of its transports."""
+    """The relays and consumers of one process. They take turns, so that runs are deterministic."""
 
-    def __init__(self, process: Process, source: Source) -> None:
+    def __init__(self, process: Process) -> None:
         self.is_idle = asyncio.Event()
         """Set while it has nothing left to deliver."""
+        self.stuck: dict[str, tuple[str, AttemptResult]] = {}
+        """The name and the last result of each undelivered message, by id. Not of those to workflows."""
+        self.using_database = asyncio.Lock()
+        """A crash waits for this, since a driver that is cancelled may leave its connection broken."""
         self._process = process
         self._simulation = process.simulation
-        self._source = source
+        self._services = process.simulation.setup.services
         self._is_woken = asyncio.Event()
-        self._failures: Counter[str] = Counter()
+        self._attempts_left: dict[str, int] = {}
         self._workflows = WorkflowRequests("http://simulated", "", TlsFiles(), TIMEOUT_S)
-        self._calls = Calls(TIMEOUT_S, Credentials({}))
-        self._workflows._nodes = self._calls._http = self  # type: ignore[assignment]
+        self._workflows._nodes = self  # type: ignore[assignment]
 
     def wake(self) -> None:
-        """Look at the table again: it may have new messages, or rejected ones may be accepted now."""
-        self._failures.clear()
+        """Look at the tables again: they may have new messages, or rejected ones may be accepted now."""
+        self._attempts_left.clear()
         self.is_idle.clear()
         self._is_woken.set()
 
@@ -90,47 +89,61 @@ class SimulatedRelay:
         with suppress(Gone):
             while True:
                 try:
-                    await self._work(poller.Poller(TIMEOUT_S, POLL_S, table.KEEP_S))
+                    await self._work([(each, each.poller()) for each in self._services.relays])
                 except _Crash:
                     self._simulation.injector.trace.append("    another relay takes over")
                 except Exception as error:
                     self._simulation.fail(error)
                     return
 
-    async def _work(self, polls: poller.Poller) -> None:
+    async def _work(self, pollers: Sequence[tuple[Outbox, poller.Poller]]) -> None:
         while True:
             self._is_woken.clear()
-            claimed = await self._use(partial(polls.poll, claims=True))
-            for message in claimed:
-                polls.finish(message, await self._attempt(message))
-            if not claimed:
-                due_s = await self._use(lambda database: transact(database, self._next_due_s))
+            has_claimed = False
+            for outbox, polls in pollers:
+                for message in await self._use(outbox, partial(polls.poll, claims=True)):
+                    polls.finish(
+                        message := outbox.with_settings(message), await self._attempt(outbox, message)
+                    )
+                    has_claimed = True
+            if not has_claimed:
+                due_s = await self._next_due_s()
                 if due_s is None and not self._is_woken.is_set():
                     self.is_idle.set()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(due_s):
                         await self._is_woken.wait()
 
-    async def _use(self, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Result:
-        with self._simulation.loop.calling("the relay's database"):
-            result: Result = await LoopIo().call(partial(use, self._source, body))
-        return result
+    async def _use(self, outbox: Outbox, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Result:
+        async with self.using_database:
+            if self._process.killed.done():
+                raise Gone
+            with self._simulation.loop.calling("the relay's database"):
+                return await outbox.use(body)
 
-    async def _next_due_s(self, database: Database) -> float | None:
+    async def _next_due_s(self) -> float | None:
         """Return the time until the next attempt that is worth waiting for; None if there is none."""
-        rows = await database.select(
-            "SELECT message_key, id, due_unix_ms FROM quorumlog_outbox WHERE is_open = 1 ORDER BY number DESC"
-        )
-        oldest = {key: (message_id, int(due_ms)) for key, message_id, due_ms in rows}
-        due = [due_ms for message_id, due_ms in oldest.values() if self._failures[message_id] < FAILURES_MAX]
+        due = [
+            due_ms
+            for outbox in self._services.relays
+            for message_id, due_ms in await self._use(outbox, outbox.next_messages)
+            if self._attempts_left.get(message_id, 1) > 0
+        ]
         return max(min(due) - table.now_ms(), 0) / 1000 + POLL_S if due else None
 
-    async def _attempt(self, message: Message) -> AttemptResult:
+    async def _attempt(self, outbox: Outbox, message: Message) -> AttemptResult:
         name, injector = _name_of(message), self._simulation.injector
+        self._simulation.unclaimed.discard(message.id)
         self._reach(Event(f"the relay has claimed {name}", "", is_relay=True))
-        result = await self._deliver(message)
+        result = await self._deliver(outbox, message)
+        self.stuck.pop(message.id, None)
         if result.verdict is not Verdict.SUCCEEDED:
-            self._failures[message.id] += 1
+            attempts = FAILURES_MAX + (message.failures_max if message.is_reversible else 0)
+            is_same_state = next_state(message, result) == message.state
+            left = self._attempts_left.get(message.id, attempts) - 1
+            self._attempts_left[message.id] = left if is_same_state else FAILURES_MAX
+            if not message.url.startswith("workflow://"):  # such a message may rightly come too late
+                self.stuck[message.id] = name, result
             injector.trace.append(f"    {name} stays in the outbox: {result.reason}")
             return result
         try:
@@ -146,13 +159,25 @@ class SimulatedRelay:
             raise _Crash
         self._simulation.injector.after_step(event, kind)
 
-    async def _deliver(self, message: Message) -> AttemptResult:
+    async def _deliver(self, outbox: Outbox, message: Message) -> AttemptResult:
         scheme = message.url.partition("://")[0]
+        if scheme == "workflow":
+            return await self._workflows.deliver(message)
         if scheme in BROKERS:
+            await self._publish(message)
             return SUCCESS
-        return await (self._workflows if scheme == "workflow" else self._calls).deliver(message)
+        with self._simulation.in_step(_name_of(message)):
+            return await outbox.deliver(message, self._simulation.network)
 
-    # --- the network ----------------------------------------------------------------------------------------
+    async def _publish(self, message: Message) -> None:
+        """Stand in for a broker: each consumer stores the message in its own table."""
+        if message.url not in self._services.consumers:
+            self._simulation.note_loss(
+                f"nobody consumes {message.url}: name it in `services`, with its consumer, or with [] to"
+                " discard its messages"
+            )
+        for consumer in self._services.consumers.get(message.url, ()):
+            await self._use(consumer, partial(consumer.receive, message))
 
     async def post_native(self, path: str, body: str, trace: TraceContext | None) -> Reply:
         """Replaces `Nodes.post_native`."""
@@ -166,11 +191,6 @@ class SimulatedRelay:
             return Reply(409, json.dumps({"error": str(error)}))
         return Reply(200, "{}")
 
-    async def request(self, method: str, url: str, params: Mapping[str, str], body: str, **_: Any) -> Reply:
-        """Replaces `HttpClient.request`."""
-        with self._simulation.in_step(redact_url(url)):
-            return await self._simulation.world.post(url, params, body, TIMEOUT_S)
-
 
 def _name_of(message: Message) -> str:
     """Describe a message in the same words in each run, so without its id."""
@@ -178,4 +198,8 @@ def _name_of(message: Message) -> str:
         return f"the start of {json.loads(message.payload)['function']}"
     if message.url == MESSAGE_URL:
         return f"the message {json.loads(message.payload)['name']}"
-    return f"a message to {redact_url(message.url)}"
+    consumer = consumer_of(message.id)
+    name = f"a message for the consumer {consumer}" if consumer else f"a message to {redact_url(message.url)}"
+    return {ASKING: f"the check-back of {name}", REVERSING: f"the reversal of {name}"}.get(
+        message.state, name
+    )

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import json
 import logging
+import warnings
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, Self, TypeAlias, cast
+from unittest.mock import patch
 
 from .._protocol import commands, machine
 from .._protocol.errors import CoordinatorError
 from .._protocol.fields import Fields
-from .._protocol.state import Run, Status
-from ..databases import Source, check_source
+from .._protocol.state import Run as State
+from .._protocol.state import Status
+from ..databases import Source
 from ..errors import NeedsAttention
+from ..outbox import Relay
+from ..transactions import Saga
 from ..values import split_stored, to_json
-from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
+from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
+from .applications import AsgiApplication
+from .borrowed_loop import loop_of_test
 from .faults import Event, Fault
-from .io_loop import shared_loop
+from .process import HaltedByFault
 from .records import Record
+from .services import Service, Services, without_servers
 from .simulation import GID, Setup, Simulation
-from .world import Service
 
 AnyWorkflow: TypeAlias = Workflow[..., Any] | SyncWorkflow[..., Any]
 
@@ -56,6 +63,7 @@ class RunResult:
     error: Exception | None
     outcome: Outcome | None
     """None if the error has kept the workflow from ending."""
+    record: Record | None
 
 
 def asynchronous(workflow: AnyWorkflow) -> Workflow[..., Any]:
@@ -64,15 +72,17 @@ def asynchronous(workflow: AnyWorkflow) -> Workflow[..., Any]:
 
 
 def set_up(
-    what: AnyWorkflow,
+    what: AnyWorkflow | Saga | None,
     arguments: Sequence[Any],
     services: Mapping[str, Service] | None,
     events: Mapping[str, Any] | None,
     messages: Mapping[str, Sequence[Any]] | None,
     workers: Sequence[Workflows | SyncWorkflows],
     rounds: int | None,
-    outbox: Source | None,
+    outbox: Source | Relay | None,
     start: Callable[[], object] | None,
+    *,
+    is_strict: bool = False,
 ) -> Setup:
     """Check and encode the arguments of a test. Raises TypeError and ValueError."""
     if not all(isinstance(values, list | tuple) for values in (messages or {}).values()):
@@ -81,29 +91,48 @@ def set_up(
         raise TypeError("`workers` is a list of `Workflows` and `SyncWorkflows`")
     if rounds is not None and rounds < 1:
         raise ValueError("`rounds` must be at least 1")
-    if outbox is not None:
-        check_source(outbox)
+    if not (start if what is None else isinstance(what, Workflow | SyncWorkflow | Saga)):
+        raise TypeError("pass a workflow, such as a function with @flows.workflow, or a saga")
     if start is not None and (arguments or not callable(start)):
         raise TypeError("`start` is a function that starts the workflow, and also gives it its arguments")
-    workflow = asynchronous(what)
+    is_saga, found = isinstance(what, Saga), Services(services or {}, outbox)
+    what = Workflows("saga").workflow(_steps_of(what)) if isinstance(what, Saga) else what
+    workflow = None if what is None else asynchronous(what)
     setup = Setup(
         workflow,
-        start or workflow._call(GID, arguments, {}),
-        services or {},
+        start or cast(Workflow[..., Any], workflow)._call(GID, arguments, {}),
+        found,
         {name: to_json(value, "an event", Any) for name, value in (events or {}).items()},
         [(name, to_json(each, "a message")) for name, sent in (messages or {}).items() for each in sent],
         [each._flows if isinstance(each, SyncWorkflows) else each for each in workers],
         rounds,
-        outbox,
-        is_saga=False,
+        is_strict or bool(found.consumers),
+        is_saga,
     )
     _check_deliveries(setup)
     return setup
 
 
+def _steps_of(saga: Saga) -> Callable[[Run], Any]:
+    """Return a workflow that makes the same calls as a saga, in sequence."""
+    wire = saga.to_wire()
+    steps = [*zip(wire["steps"], wire["payloads"], strict=True)]
+    if any("then" in step for step, _ in steps) or saga.passes_results:
+        raise ValueError("only the steps of a saga can be tested, without `then` and `passes_results`")
+    if not all(isinstance(payload, str) for _, payload in steps):
+        raise ValueError("only HTTP steps with JSON payloads can be tested, not gRPC methods")
+
+    async def run_saga(run: Run) -> None:
+        for step, payload in steps:
+            url = step["check"] if "check" in step else step["action"]
+            await run.post(url, json.loads(payload), undo=step.get("compensate", ""))
+
+    return run_saga
+
+
 def _check_deliveries(setup: Setup) -> None:
     """Raise ValueError if a coordinator would refuse the events and messages of a test."""
-    run, now = Run(""), machine.Now(0, 0, 0)
+    run, now = State(""), machine.Now(0, 0, 0)
     for send, sent in (machine.send_event, setup.events.items()), (machine.send_message, setup.messages):
         for name, data in sent:
             try:
@@ -114,17 +143,34 @@ def _check_deliveries(setup: Setup) -> None:
 
 
 class Runner:
-    """Makes the runs of one test."""
+    """Makes the runs of one test, inside its `with` block. That is the lifespan of the applications."""
 
     def __init__(self, setup: Setup, fresh: Callable[[], object]) -> None:
-        """Raises RuntimeError inside a running event loop."""
-        if asyncio._get_running_loop() is not None:
-            raise RuntimeError("this runs its own event loop: call it in a test with `def`, not `async def`")
         self.runs = 0
         self._setup = setup
         self._fresh = fresh
         self._gid = ""
-        self._loop = shared_loop()
+        self._losses: set[str] = set()
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            self._loop = stack.enter_context(loop_of_test())
+            stack.enter_context(without_servers())
+            for application in self._setup.services.lifespans:
+                self._announce(application, "startup")
+                stack.callback(self._announce, application, "shutdown")
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for why in sorted(self._losses):  # not `warn`, which a filter could turn into a failure
+            warnings.showwarning(UserWarning(why), UserWarning, __file__, 0)
+        self._stack.close()
+
+    def _announce(self, application: AsgiApplication, event: Literal["startup", "shutdown"]) -> None:
+        """Run one end of a lifespan. What it asks of a coordinator, such as a schedule, is forgotten."""
+        with Simulation(self._loop, self._setup._replace(is_strict=False), ()).running():
+            self._loop.run(application.announce(event, self._loop))
 
     def run_without_faults(self, check: Callable[[Outcome], object] | None) -> RunResult:
         """Make the first run. If that fails, raise its own exception, with the trace as a note."""
@@ -138,21 +184,26 @@ class Runner:
     def run(self, faults: Sequence[Fault], check: Callable[[Outcome], object] | None) -> RunResult:
         self.runs += 1
         self._resolve("`fresh`", self._fresh())
-        self._loop.reset_time()
+        self._loop.set_time(0.0)
         simulation = Simulation(self._loop, self._setup, faults)
         error: Exception | None = None
         outcome: Outcome | None = None
-        logger = logging.getLogger("quorumlog.workflows")
-        was_disabled, logger.disabled = logger.disabled, True  # the trace has the same information
+        record: Record | None = None
+        silence = ExitStack()  # the trace has the same information
+        for name in "quorumlog.workflows", "quorumlog.outbox":
+            silence.enter_context(patch.object(logging.getLogger(name), "disabled", True))
         try:
-            outcome = _outcome_of(simulation.run())
+            outcome = _outcome_of(record := simulation.run())
             self._check_id(simulation.gid)
             if check is not None and self._resolve("`check`", check(outcome)) is False:
                 raise AssertionError(f"`check` returned False for {outcome}")
+        except HaltedByFault:  # it has no outcome to check
+            pass
         except Exception as raised:
             error = raised
         finally:
-            logger.disabled = was_disabled
+            silence.close()
+        self._losses |= simulation.losses
         trace = [*_from_the_first_fault(simulation.injector.trace)]
         if simulation.clocks.read:
             names = ", ".join(simulation.clocks.read)
@@ -163,7 +214,7 @@ class Runner:
             and not self._setup.successor
         ):
             trace.append("It diverged on replay. Only the results of steps are the same after a crash.")
-        return RunResult(simulation.injector.events, "\n".join(trace), error, outcome)
+        return RunResult(simulation.injector.events, "\n".join(trace), error, outcome, record)
 
     def _check_id(self, gid: str) -> None:
         """Faults are placed by the ids of steps, so a workflow with another id would meet none."""
@@ -181,7 +232,9 @@ class Runner:
         return self._loop.run(resolve(result)) if inspect.isawaitable(result) else result
 
 
-def _outcome_of(record: Record) -> Outcome:
+def _outcome_of(record: Record | None) -> Outcome:
+    if record is None:
+        return Outcome()
     progress = json.loads(record.progress)
     if not record.has_ended:
         return Outcome(progress=progress, is_running=True)

@@ -5,21 +5,26 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, NoReturn
 from unittest.mock import patch
 
-from ..databases import Source
-from ..errors import Rejected
+from ..barrier import Barrier
+from ..databases import Database
+from ..errors import Refused, Rejected, RolledBack
+from ..outbox import table
 from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows
 from ..workflows.calls.requests import Call
+from ..workflows.calls.service_client import ServiceClient
 from ..workflows.journal import journal
 from ..workflows.runtime import background
 from ..workflows.signals import Gone
 from ..workflows.worker.worker import GRACE_S
+from . import io_loop
 from .clocks import BiasedRandom, Clocks, in_step
 from .coordinator import Coordinator
 from .faults import Fault, Injector
@@ -28,7 +33,8 @@ from .process import Process
 from .records import Record
 from .relay import outbox_clock
 from .renaming import Renaming
-from .world import Service, SimulatedWorld
+from .services import Network, Services
+from .world import IN_START, SimulatedWorld
 
 GID: Final = "test-1"
 DOWNTIME_S: Final = 43_139.7
@@ -39,10 +45,11 @@ which exposes code that branches on the clock."""
 class Setup(NamedTuple):
     """What all runs of a test have in common."""
 
-    workflow: Workflow[..., Any]
+    workflow: Workflow[..., Any] | None
+    """None if the test is only of `start` and its messages."""
     start: Call | Callable[[], object]
     """The request that starts it, or the function of the test that does."""
-    services: Mapping[str, Service]
+    services: Services
     events: Mapping[str, str]
     """As JSON, by name."""
     messages: Sequence[tuple[str, str]]
@@ -50,8 +57,9 @@ class Setup(NamedTuple):
     workers: Sequence[Workflows]
     """Those of other services."""
     rounds: int | None
-    outbox: Source | None
-    is_saga: bool
+    is_strict: bool
+    """Whether a message that reaches nobody fails the test."""
+    is_saga: bool = False
     successor: Workflow[..., Any] | None = None
     """The workflow after a deploy."""
 
@@ -59,24 +67,37 @@ class Setup(NamedTuple):
 class Simulation:
     """Runs a workflow and its children to their end, in a new process after each crash or deploy."""
 
-    def __init__(self, loop: IoLoop, setup: Setup, faults: Iterable[Fault]) -> None:
+    def __init__(self, loop: IoLoop, setup: Setup, faults: Sequence[Fault]) -> None:
         self.loop = loop
         self.setup = setup
         self.gid = ""
         """The id of the workflow under test, once that has begun."""
-        self.world = SimulatedWorld(loop, setup.services, self.give_up)
+        self.losses: set[str] = set()
+        """Why messages have reached nobody, if the test allows that."""
+        self.unclaimed: set[str] = set()
+        """The ids of the messages that were added to an outbox, and that no relay has seen."""
+        self.world = SimulatedWorld(loop)
+        self.network = Network(self)
         self.clocks = Clocks(self.world.unix_s)
         self.coordinator = Coordinator(self.world.unix_ms, self._on_start, setup.rounds or inf)
         self.injector = Injector(faults, crash=lambda: self._process.kill(), cancel=self._cancel)
         self.context = copy_context()
+        self.outside = Process(self)
+        """That of `start`. It has only clients, and never crashes."""
         self._process = Process(self)
+        self._flows = [*([setup.workflow._flows] if setup.workflow else []), *setup.workers]
+        """The services whose workers each process starts."""
+        self._has_faults = bool(faults)
+        self._has_paused = asyncio.Event()
+        """Set once `start` has returned, or waits for something. The workers begin only then."""
+        self._has_new_messages = False
+        self._call_of_start = io_loop.Call("`start`", outlives_crashes=True)
         self._patches = ExitStack()
         self._error: Exception | None = None
 
-    def run(self) -> Record:
+    def run(self) -> Record | None:
         """Return the workflow as it is at the end, or raise whatever keeps it from ending."""
-        with self._patches:
-            self._patch()
+        with self.running():
             try:
                 try:
                     self.loop.run(self._run())
@@ -88,8 +109,9 @@ class Simulation:
                 for note in self._explain_wait():
                     error.add_note(note)
                 raise
-            finally:
-                self.loop.run(self._process.end())
+        self._check_messages()
+        if self.setup.workflow is None:
+            return None
         if not self.gid:
             raise AssertionError(
                 f"the workflow {self.setup.workflow.name} has not begun. `start` must commit its start in the"
@@ -97,59 +119,135 @@ class Simulation:
             )
         return self.coordinator.records[self.gid]
 
-    def _patch(self) -> None:
+    def _check_messages(self) -> None:
+        """Raise AssertionError if a message has reached nobody, unless the test allows that."""
+        if self.unclaimed and not self.setup.services.has_outbox:
+            self.note_loss("a message was added to an outbox, and no relay delivers it: pass `outbox`")
+        if self._error is not None:
+            raise self._error
+        for name, result in self._process.relay.stuck.values() if self.setup.is_strict else ():
+            raise AssertionError(f"{name} is stuck in the outbox: {result.reason}") from result.error
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
         """Redirect the library to this simulation, and give the workflow's module fake clocks."""
-        for owner, name, substitute in (
-            (Workflows, "worker", property(lambda flows: self._process.worker_of(flows))),
-            (WorkflowClient, "client", property(lambda client: self._process.client_of(client))),
-            (SyncWorkflows, "opened", lambda flows, context=None: flows._flows),
-            (background, "begin", self.world.run_for_thread),
-            (journal, "TIMER_S_MAX", inf),  # clocks do not drift here
-            (time, "sleep", self.world.sleep),
-        ):
-            self._patches.enter_context(patch.object(owner, name, substitute))
-        if self.setup.outbox is not None:
-            self._patches.enter_context(outbox_clock(self.loop.time))
-        for workflow in filter(None, (self.setup.workflow, self.setup.successor)):
-            names = getattr(inspect.unwrap(workflow.function), "__globals__", {})
-            self._patches.enter_context(self.clocks.replacing(names))
+        with self._patches:
+            for owner, name, substitute in (
+                (Workflows, "worker", property(self._worker_of)),
+                (WorkflowClient, "client", property(self._client_of)),
+                (SyncWorkflows, "opened", _opened),
+                (background, "begin", self.world.run_for_thread),
+                (journal, "TIMER_S_MAX", inf),  # clocks do not drift here
+                (table, "insert", partial(self._add_messages, table.insert)),
+                (time, "sleep", self.world.sleep),
+                (self.loop, "on_idle", self._on_idle),
+            ):
+                self._patches.enter_context(patch.object(owner, name, substitute))
+            if self.setup.services.relays:
+                self._patches.enter_context(outbox_clock(self.loop.time))
+            for workflow in filter(None, (self.setup.workflow, self.setup.successor)):
+                names = getattr(inspect.unwrap(workflow.function), "__globals__", {})
+                self._patches.enter_context(self.clocks.replacing(names))
+            try:
+                yield
+            finally:
+                self.loop.run(self._end())
+
+    async def _end(self) -> None:
+        self._process.kill()
+        await self.outside.close_clients()
+        await self._process.end()
+
+    def _worker_of(self, flows: Workflows) -> ServiceClient:
+        """Replaces `Workflows.worker`. A service that the test has not named starts at its first use."""
+        if self.setup.successor and flows._settings.service == self._flows[0]._settings.service:
+            flows = self._flows[0]  # the version that is deployed now
+        if flows not in self._flows:
+            self._flows.append(flows)
+            if IN_START.get() and self._process.workers:
+                self.loop.call_soon(self._process.worker_of, flows, context=self.context)
+        if IN_START.get():
+            return self.outside.client_of(flows, flows._settings.service, flows._settings.cluster)
+        return self._process.worker_of(flows)
+
+    def _client_of(self, client: WorkflowClient) -> ServiceClient:
+        process = self.outside if IN_START.get() else self._process
+        return process.client_of(client, client.name, client._cluster)
+
+    def _add_messages(
+        self, insert: Callable[..., Awaitable[None]], database: Database, rows: Sequence[Mapping[str, Any]]
+    ) -> Awaitable[None]:
+        self._has_new_messages |= IN_START.get()
+        self.unclaimed.update(row["id"] for row in rows)
+        return insert(database, rows)
+
+    def _on_idle(self) -> bool:
+        """Before time passes, let the workers and the relay see what `start` has done."""
+        has_work = self._has_new_messages or not self._has_paused.is_set()
+        if has_work:
+            self._has_new_messages = False
+            self._has_paused.set()
+            self._process.relay.wake()
+        return has_work
 
     async def _run(self) -> None:
-        services, crashes = [self.setup.workflow._flows, *self.setup.workers], 0
-        if callable(self.setup.start):
-            with self.in_step("`start`"):
-                await self.world.call(self.setup.start)
-        while not await self._process.run(self._work(services)):
-            if self._error is not None:
-                raise self._error
-            await self._process.end()
-            services = [*self._process.workers]
-            if self.setup.successor is None:
-                await asyncio.sleep(DOWNTIME_S)
-                self.injector.trace.append("    another worker resumes half a day later")
-                crashes += 1
-                self.clocks.random_source = BiasedRandom(crashes)
-            else:
-                services[0] = self._deploy(self.setup.successor)
-            self._process = Process(self)
+        start, crashes = self.loop.create_task(self._start(), context=self._context_of_start()), 0
+        try:
+            await self._has_paused.wait()
+            while not await self._process.run(self._work(start)) and self._error is None:
+                await self._process.end()
+                if self.setup.successor is None:
+                    await asyncio.sleep(DOWNTIME_S)
+                    self.injector.trace.append("    another worker resumes half a day later")
+                    crashes += 1
+                    self.clocks.random_source = BiasedRandom(crashes)
+                else:
+                    self._flows[0] = self._deploy(self.setup.successor)
+                self._process = Process(self)
+        finally:
+            start.cancel()
+        if self._error is not None:
+            raise self._error
 
-    async def _work(self, services: Sequence[Workflows]) -> None:
-        """Start the workers, and wait for the workflow and all that it starts."""
-        worker, *_ = map(self._process.worker_of, services)
-        relay = self._process.relay
-        if relay is not None:
-            asyncio.create_task(relay.run())  # noqa: RUF006 - it ends with its process
+    def _context_of_start(self) -> Context:
+        context = self._call_of_start.in_copy_of(self.context)
+        context.run(IN_START.set, True)
+        context.run(in_step.set, True)
+        return context
+
+    async def _start(self) -> None:
+        """Call the test's `start`, if it has one."""
+        try:
+            if callable(self.setup.start):
+                with self.loop.calling(self._call_of_start):
+                    await self.world.call(self.setup.start)
+        except Exception as error:
+            # A fault may have ended the workflow early, or have delayed its start.
+            if not (self._has_faults and isinstance(error, Rejected | RolledBack)):
+                self.fail(error)
+        finally:
+            self._has_paused.set()
+            self._process.relay.wake()
+
+    async def _work(self, start: asyncio.Task[None]) -> None:
+        """Start the workers, and wait for `start`, and for all workflows and messages."""
+        if self._error is not None:  # that of `start`, while no process was alive
+            return
+        workers, relay = [*map(self._process.worker_of, self._flows)], self._process.relay
+        asyncio.create_task(relay.run())  # noqa: RUF006 - it ends with its process
         if isinstance(self.setup.start, Call) and not self.gid:
-            await worker.start(self.setup.start)
-        await self.coordinator.until(lambda: not self._unfinished())
-        while relay is not None and (self._unfinished() or not relay.is_idle.is_set()):
-            await relay.is_idle.wait()
+            await workers[0].start(self.setup.start)
+        await asyncio.wait([start])
+        while self._unfinished() or not relay.is_idle.is_set():
             await self.coordinator.until(lambda: not self._unfinished())
+            await relay.is_idle.wait()
         if self._process.steps:  # the losers of a race may outlive their workflow
             await asyncio.wait(self._process.steps, timeout=GRACE_S)
+            await relay.is_idle.wait()
 
     def _deploy(self, successor: Workflow[..., Any]) -> Workflows:
         """Make the journals look as if the old code had been in the modules of the new. Return its worker."""
+        assert self.setup.workflow is not None
         renaming = Renaming.between(self.setup.workflow.function, successor.function)
         for record in self.coordinator.records.values():
             record.entries = [*map(renaming.entry, record.entries)]
@@ -158,21 +256,23 @@ class Simulation:
         return successor._flows
 
     async def _make_late_calls(self) -> None:
+        """The retry of each has refused. A barrier would have recorded that, had the test not injected it."""
         for name, action in self.injector.late.items():
             self.injector.trace.append(f"    {name} arrives only now")
-            with suppress(Exception), self.in_step(name):  # the caller is gone
+            refusing = patch.object(Barrier, "call_on", side_effect=Refused("refusal injected by the test"))
+            with suppress(Exception), self.in_step(name), refusing:  # the caller is gone
                 await action()
 
     def _on_start(self, gid: str) -> None:
         """Recognize the workflow under test, and give each new one the events and messages of the test."""
         record, workflow = self.coordinator.records[gid], self.setup.workflow
-        is_tested = (record.service, record.run.function) == (
+        is_tested = workflow is not None and (record.service, record.run.function) == (
             workflow._flows._settings.service,
             workflow.name,
         )
         if not self.gid and (is_tested if callable(self.setup.start) else gid == GID):
             self.gid = gid
-        self._process.wake_relay()
+        self._process.relay.wake()
         for name, data in self.setup.events.items():
             self.coordinator.send(gid, name, data)
         for number, (name, data) in enumerate(self.setup.messages):
@@ -200,6 +300,13 @@ class Simulation:
         error.__cause__ = self.injector.failure
         self.fail(error)
         raise Gone
+
+    def note_loss(self, why: str) -> None:
+        """Record that a message reaches nobody. That ends the run, unless the test allows it."""
+        if self.setup.is_strict:
+            self.fail(AssertionError(why))
+        else:
+            self.losses.add(why)
 
     def _cancel(self) -> None:
         with suppress(Rejected):  # it has succeeded, or not begun
@@ -249,3 +356,8 @@ class Simulation:
                 )
             if record.attention:
                 yield f"{subject} needs attention: {record.attention}."
+
+
+def _opened(flows: SyncWorkflows, context: Context | None = None) -> Workflows:
+    """Replaces `SyncWorkflows.opened`."""
+    return flows._flows

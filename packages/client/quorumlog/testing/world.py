@@ -1,32 +1,35 @@
-"""The `World` of a simulated worker. Blocking code takes turns with the event loop, for determinism."""
+"""The `Environment` of a simulated worker. Blocking code takes turns with the event loop, for determinism."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from threading import RLock, get_ident
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
-from .._protocol.signing import VerifiedQuery
-from ..http import NO_ANSWER_IN_TIME, Reply
-from ..responses import Response
+from .._protocol.signing import configured_keys
+from ..http import Reply
+from ..io import LoopIo
+from ..nodes import Nodes
+from ..workflows import Workflows
 from ..workflows.execution.context import CALLER
+from ..workflows.runtime.environment import RealEnvironment
 from ..workflows.steps.branches import Branch
 from .io_loop import IoLoop
 
-Result = TypeVar("Result")
+if TYPE_CHECKING:
+    from .services import Network
 
-Service: TypeAlias = Callable[[Mapping[str, str], bytes], Response | Awaitable[Response]]
-"""Takes the query and the body of a call, such as `functools.partial(answer_call, connect, work)`. The query
-counts as verified, since the call never leaves this process."""
+Result = TypeVar("Result")
 
 BEGAN_UNIX_S: Final = 1_700_000_000.0
 
@@ -46,6 +49,8 @@ class TimedAttempt:
 
 
 TIMED: Final[ContextVar[TimedAttempt | None]] = ContextVar("timed", default=None)
+IN_START: Final = ContextVar("in_start", default=False)
+"""Whether this is the test's function `start`, which stands for the world outside the workers."""
 
 
 class _Request(NamedTuple):
@@ -57,14 +62,12 @@ class _Request(NamedTuple):
 
 
 class SimulatedWorld:
-    """Implements `World`. `give_up` ends the run with a message."""
+    """Implements `Environment`."""
 
-    def __init__(
-        self, loop: IoLoop, services: Mapping[str, Service], give_up: Callable[[str], NoReturn]
-    ) -> None:
+    post: Callable[..., Coroutine[Any, Any, Reply]]
+
+    def __init__(self, loop: IoLoop) -> None:
         self._loop = loop
-        self._services = services
-        self._give_up = give_up
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()
         """Only one thread runs at a time, and it waits for each of its requests."""
         self._driving = RLock()
@@ -106,11 +109,14 @@ class SimulatedWorld:
         return function()
 
     def sleep(self, seconds: float) -> None:
-        """Replaces `time.sleep`. If a blocking step sleeps beyond its timeout, the event loop goes on.
+        """Replaces `time.sleep`. The event loop goes on if `start` sleeps, or a step beyond its timeout.
 
         Like a thread, the step cannot be cancelled, and ends with its process.
         """
         attempt, is_blocking = TIMED.get(), get_ident() == self._thread and not self._loop.is_running()
+        if is_blocking and IN_START.get():
+            self.run_for_thread(asyncio.sleep(seconds)).result()
+            return
         if attempt is None or seconds <= attempt.timeout_s or not is_blocking:
             self._really_sleep(seconds)
             return
@@ -158,20 +164,12 @@ class SimulatedWorld:
             outcome.set_result(task.result())
         return outcome
 
-    async def post(self, url: str, params: Mapping[str, str], payload: str, timeout_s: float) -> Reply:
-        if url not in self._services:
-            self._give_up(f"nobody answers at {url}: name it in `services`")
-        answer = self._services[url](VerifiedQuery(params), payload.encode())
-        if inspect.isawaitable(answer):
-            timeout = asyncio.timeout(timeout_s)
-            try:
-                async with timeout:
-                    answer = await answer
-            except TimeoutError:
-                if not timeout.expired():
-                    raise
-                return Reply(0, NO_ANSWER_IN_TIME)
-        return Reply(answer.status, answer.body)
+    def of(self, flows: Workflows, network: Network) -> Self:
+        """Return the world of one worker, whose calls have its signature."""
+        world, nodes = copy(self), Nodes(LoopIo(), ["http://simulated"], "", 1.0, None)
+        nodes._participants = network  # type: ignore[assignment]
+        world.post = RealEnvironment(nodes, configured_keys(flows._secrets)).post
+        return world
 
     def stop_steps(self) -> None:
         pass

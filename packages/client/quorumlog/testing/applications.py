@@ -1,0 +1,159 @@
+"""Calls ASGI and WSGI applications in this process, as their servers would."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from urllib.parse import unquote, urlsplit
+
+from .._protocol.answers import BARRIER_HEADERS
+from ..http import Reply, _message
+from .io_loop import Call, IoLoop
+
+Asgi: TypeAlias = Callable[[Any, Any, Any], Awaitable[None]]
+Wsgi: TypeAlias = Callable[[Any, Any], Iterable[bytes]]
+
+_ASGI: Final = {"version": "3.0", "spec_version": "2.3"}
+_CLIENT: Final = "127.0.0.1"
+
+
+class Request(NamedTuple):
+    """An HTTP request as it would be on the wire."""
+
+    method: str
+    scheme: str
+    server: tuple[str, int]
+    path: bytes
+    query: bytes
+    headers: list[tuple[bytes, bytes]]
+    """Their names are in lower case."""
+    body: bytes
+
+    @classmethod
+    def of(
+        cls, method: str, url: str, params: Mapping[str, str], headers: Mapping[str, str], body: bytes
+    ) -> Request:
+        parts = urlsplit(url)
+        head = _message(method, parts, params, {**headers, "Content-Length": str(len(body))})
+        path, _, query = head.target.partition(b"?")
+        server = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+        return cls(method, parts.scheme, server, path, query, [*head.headers], body)
+
+
+class AsgiApplication:
+    """An ASGI application, with the state that its lifespan gives to requests."""
+
+    def __init__(self, application: Asgi) -> None:
+        self._application = application
+        self._state: dict[str, Any] = {}
+        self._lifespan = Call("the lifespan of an application", is_background=True)
+        self._events: asyncio.Queue[dict[str, str]] = asyncio.Queue()
+        self._answer: asyncio.Future[Mapping[str, Any]]
+
+    async def answer(self, request: Request, on_response: Callable[[Reply], None]) -> None:
+        """Pass the response to `on_response`, and return once the background tasks have ended too."""
+        unread = [{"type": "http.request", "body": request.body, "more_body": False}]
+        start: dict[str, Any] = {}
+        body, is_complete = bytearray(), asyncio.Future[None]()
+
+        async def receive() -> dict[str, Any]:
+            if unread:
+                return unread.pop()
+            await asyncio.wait([is_complete])
+            return {"type": "http.disconnect"}
+
+        async def send(message: Mapping[str, Any]) -> None:
+            if message["type"] == "http.response.start":
+                start.update(message)
+            elif message["type"] == "http.response.body":
+                body.extend(message.get("body", b""))
+                if not message.get("more_body"):
+                    is_complete.set_result(None)
+                    names = (name.decode("latin-1") for name, _ in start.get("headers", ()))
+                    on_response(_reply(start["status"], names, bytes(body)))
+
+        scope = {
+            "type": "http",
+            "asgi": _ASGI,
+            "http_version": "1.1",
+            "method": request.method,
+            "scheme": request.scheme,
+            "path": unquote(request.path),
+            "raw_path": request.path,
+            "root_path": "",
+            "query_string": request.query,
+            "headers": request.headers,
+            "client": (_CLIENT, 50_000),
+            "server": request.server,
+            "state": dict(self._state),
+        }
+        await self._application(scope, receive, send)
+
+    async def announce(self, event: Literal["startup", "shutdown"], loop: IoLoop) -> None:
+        """Run one end of the lifespan. Raises the application's error if that fails."""
+        call = self._lifespan
+        with loop.calling(call):
+            self._answer = answer = asyncio.Future[Mapping[str, Any]]()
+            call.task = call.task if event == "shutdown" else loop.create_task(self._live())
+            self._events.put_nowait({"type": f"lifespan.{event}"})
+            await asyncio.wait([answer, call.task], return_when=asyncio.FIRST_COMPLETED)
+        error = call.task.exception() if call.task.done() else None
+        # By the specification, an application that raises without an answer has no lifespan.
+        if answer.done() and answer.result()["type"].endswith(".failed"):
+            raise error or RuntimeError(
+                f"an application's {event} has failed: {answer.result().get('message')}"
+            )
+
+    async def _live(self) -> None:
+        async def send(message: Mapping[str, Any]) -> None:
+            self._answer.set_result(message)
+
+        scope = {"type": "lifespan", "asgi": _ASGI, "state": self._state}
+        await self._application(scope, self._events.get, send)
+
+
+def answer_with_wsgi(application: Wsgi, request: Request) -> Reply:
+    """Return the response of a WSGI application. This blocks."""
+    environ: dict[str, Any] = {
+        "REQUEST_METHOD": request.method,
+        "SCRIPT_NAME": "",
+        "PATH_INFO": unquote(request.path, "latin-1"),
+        "QUERY_STRING": request.query.decode(),
+        "SERVER_NAME": request.server[0],
+        "SERVER_PORT": str(request.server[1]),
+        "SERVER_PROTOCOL": "HTTP/1.1",
+        "REMOTE_ADDR": _CLIENT,
+        "wsgi.version": (1, 0),
+        "wsgi.url_scheme": request.scheme,
+        "wsgi.input": io.BytesIO(request.body),
+        "wsgi.errors": sys.stderr,
+        "wsgi.multithread": True,
+        "wsgi.multiprocess": False,
+        "wsgi.run_once": False,
+    }
+    for name, value in request.headers:
+        key = name.decode().upper().replace("-", "_")
+        environ[key if key in ("CONTENT_TYPE", "CONTENT_LENGTH") else f"HTTP_{key}"] = value.decode("latin-1")
+    head: list[Any] = []
+    body = bytearray()
+
+    def start_response(status: str, headers: list[tuple[str, str]], exc_info: object = None) -> Any:
+        head[:] = int(status.split()[0]), [name for name, _ in headers]
+        return body.extend
+
+    chunks = application(environ, start_response)
+    try:
+        for chunk in chunks:
+            body.extend(chunk)
+    finally:
+        if hasattr(chunks, "close"):
+            chunks.close()
+    return _reply(head[0], head[1], bytes(body))
+
+
+def _reply(status: int, header_names: Iterable[str], body: bytes) -> Reply:
+    has_barrier = {*map(str.lower, header_names)} >= {*map(str.lower, BARRIER_HEADERS)}
+    return Reply(status, body.decode(errors="replace"), has_barrier=has_barrier)

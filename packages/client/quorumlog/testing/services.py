@@ -1,0 +1,185 @@
+"""The services of a test: who answers at a URL, and who consumes a topic."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+from unittest.mock import patch
+
+from .._protocol.redaction import redact_url
+from .._protocol.signing import VerifiedQuery, with_header_parameters
+from ..databases import Source
+from ..http import NO_ANSWER_IN_TIME, Reply
+from ..outbox import Consumer, Relay
+from ..outbox.destinations import BROKERS, check_url
+from ..values import signature_of
+from ..workflows import Workflows
+from .applications import AsgiApplication, Request, answer_with_wsgi
+from .outboxes import Outbox, Subscriber
+
+if TYPE_CHECKING:
+    from .simulation import Simulation
+
+Service: TypeAlias = Callable[..., Any] | Consumer | Sequence[Callable[..., Any] | Consumer]
+"""For a URL prefix, an ASGI or WSGI application. For a whole URL, a function of the query and the body, which
+returns a `Response`. For a broker's URL, a `Consumer` or its function, or a list of those."""
+
+
+class Services:
+    """The arguments `services` and `outbox`, sorted by their kinds."""
+
+    def __init__(self, services: Mapping[str, Any], outbox: Source | Relay | None) -> None:
+        """Raises TypeError and ValueError."""
+        self.functions: dict[str, Callable[..., Any]] = {}
+        self.consumers: dict[str, list[Subscriber]] = {}
+        self._applications: dict[str, Any] = {}
+        """By a prefix that ends with a slash."""
+        own = [Outbox(each) for each in _as_list(outbox)]
+        asgi: dict[int, AsgiApplication] = {}
+        for url, service in services.items():
+            if url.partition("://")[0] in BROKERS:
+                self.consumers[url] = _subscribers(url, _as_list(service), own[0] if own else None)
+            elif not callable(service):
+                raise TypeError(f"{redact_url(url)} needs an ASGI or WSGI application, or a function")
+            elif _is_asgi(service):
+                application = asgi.setdefault(id(service), AsgiApplication(service))
+                self._applications[url.rstrip("/") + "/"] = application
+            elif _is_wsgi(service):
+                self._applications[url.rstrip("/") + "/"] = service
+            else:
+                self.functions[url] = service
+        self.has_outbox = bool(own)
+        self.lifespans = [*asgi.values()]
+        self.relays: list[Outbox] = [*own, *(each for some in self.consumers.values() for each in some)]
+
+    def application_at(self, url: str) -> Any:
+        """Return the application with the longest prefix of whole segments; None if there is none."""
+        target = url.partition("?")[0] + "/"
+        return self._applications.get(max(filter(target.startswith, self._applications), key=len, default=""))
+
+
+def _as_list(given: Any) -> Sequence[Any]:
+    return () if given is None else given if isinstance(given, list | tuple) else [given]
+
+
+def _subscribers(url: str, consumers: Sequence[Any], outbox: Outbox | None) -> list[Subscriber]:
+    check_url(url)
+    if consumers and url.startswith("topic://"):
+        raise ValueError(f"the subscribers of {url} are not simulated: pass [] to discard its messages")
+    subscribers = [Subscriber(url, each, outbox) for each in consumers]
+    if len({each.url for each in subscribers}) < len(subscribers):
+        raise ValueError(f"two consumers of {url} have the same name, so only one would get a message")
+    return subscribers
+
+
+def _is_asgi(service: Callable[..., Any]) -> bool:
+    """Return whether it needs three arguments: scope, receive and send."""
+    return _takes(service, 3) and not _takes(service, 2)
+
+
+def _is_wsgi(service: Callable[..., Any]) -> bool:
+    """Return whether it has the parameter that PEP 3333 names. A function for one URL takes two as well."""
+    return "start_response" in signature_of(service).parameters
+
+
+def _takes(function: Callable[..., Any], count: int) -> bool:
+    try:
+        signature_of(function).bind(*[None] * count)
+    except TypeError:
+        return False
+    return True
+
+
+class Network:
+    """Replaces `HttpClient` for workers and relays. An exception of a service reaches its caller."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+
+    async def request(
+        self,
+        method: str,
+        url: str,
+        *,
+        timeout_s: float,
+        params: Mapping[str, str],
+        headers: Mapping[str, str],
+        body: str,
+    ) -> Reply:
+        services, timeout = self._simulation.setup.services, asyncio.timeout(timeout_s)
+        try:
+            async with timeout:
+                if function := services.functions.get(url):
+                    # The query counts as verified, since the function gets no headers.
+                    answer = function(VerifiedQuery(with_header_parameters(params, headers)), body.encode())
+                    response = await answer if inspect.isawaitable(answer) else answer
+                    return Reply(response.status, response.body)
+                if (application := services.application_at(url)) is None:
+                    self._simulation.give_up(f"nobody answers at {redact_url(url)}: name it in `services`")
+                request = Request.of(method, url, params, headers, body.encode())
+                if isinstance(application, AsgiApplication):
+                    return await self._ask(application, request, timeout)
+                reply: Reply = await _in_turn(answer_with_wsgi, application, request)
+                return reply
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            return Reply(0, NO_ANSWER_IN_TIME)
+
+    async def _ask(self, application: AsgiApplication, request: Request, limit: asyncio.Timeout) -> Reply:
+        """Return the response after its background tasks. They have no timeout, and must not fail."""
+        replies: list[Reply] = []
+
+        def on_response(reply: Reply) -> None:
+            replies.append(reply)
+            if not limit.expired():
+                limit.reschedule(None)
+
+        try:
+            await application.answer(request, on_response)
+        except Exception as error:
+            if not replies or replies[0].status >= 500:
+                raise
+            self._simulation.fail(error)
+        if not replies:
+            raise RuntimeError("the application has returned without a response")
+        return replies[0]
+
+
+def _in_turn(function: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
+    """Call a blocking function while the event loop has stopped."""
+    return asyncio.get_running_loop().run_in_executor(None, partial(copy_context().run, function, *arguments))
+
+
+@contextmanager
+def without_servers() -> Iterator[None]:
+    """Keep the workers, relays and consumers that an application starts idle, since the test runs its own.
+
+    Starlette calls blocking routes and dependencies through anyio. Those take turns like blocking steps.
+    """
+
+    async def nothing(*_: Any, **__: Any) -> None:
+        pass
+
+    async def wait(relay: Relay, stopped: asyncio.Event) -> None:
+        await stopped.wait()
+
+    async def run_sync(*arguments: Any, **_: Any) -> Any:
+        return await _in_turn(*arguments)
+
+    with ExitStack() as patches:
+        for owner, name, substitute in (
+            (Workflows, "open", nothing),
+            (Relay, "run", wait),
+            (Consumer, "run", wait),
+        ):
+            patches.enter_context(patch.object(owner, name, substitute))
+        if "anyio" in sys.modules:
+            patches.enter_context(patch("anyio.to_thread.run_sync", run_sync))
+        yield
