@@ -38,10 +38,15 @@ groups:
         annotations: {summary: "At the present growth, the {{ $labels.limit }} of {{ $labels.instance }} is full in {{ $value | humanizeDuration }}. See quorumlog doctor"}
   - name: backups and certificates
     rules:
+      - alert: ArchiveSilent
+        # Also if the archiver has never run, cannot write, has no base, or has refused this cluster.
+        expr: time() - max by (job) (quorumlog_last_archived_timestamp_seconds) > 60
+        for: 5m
+        annotations: {summary: "New writes are in no backup. See the messages of quorumlog snapshot follow"}
       - alert: BackupOverdue
-        # For daily backups. The range covers members that have restarted since, and report 0.
+        # For the daily bases of an archive. The range covers members that have restarted since, and report 0.
         expr: time() - max by (job) (max_over_time(quorumlog_last_backup_timestamp_seconds[26h])) > 26 * 3600
-        annotations: {summary: "No member has sent a backup for 26 hours. Check the job that runs quorumlog snapshot save"}
+        annotations: {summary: "No member has sent a copy of the store for 26 hours. See the messages of quorumlog snapshot follow"}
       - alert: CertificateExpires
         expr: >-
           min without (port, role, common_name) (

@@ -1,9 +1,12 @@
-# Three members in containers, to try out
+# Three members and their continuous backup in containers, to try out
 #
 # In a clone: docker compose -f deploy/compose.yaml up --wait
 #
 # Clients on this machine reach them at 127.0.0.1:2379, :2389 and :2399, and begin transactions at
 # 127.0.0.1:36789, :36799 and :36809. Transactions call services on this machine at host.docker.internal.
+#
+# The archive is in a volume of its own. To put it on another disk than the members' volumes, set ARCHIVE_DIR to
+# a directory there that belongs to the user with the id 999.
 #
 # Whoever is in the network of these containers can read and write everything: that is what QUORUMLOG_INSECURE
 # allows. After `quorumlog auth enable`, transactions need tokens: see `quorumlog manual security`.
@@ -61,8 +64,20 @@ services:
       QUORUMLOG_INITIAL_ADVERTISE_PEER_URLS: http://n3:2380
     ports: ["127.0.0.1:2399:2379", "127.0.0.1:36809:36789"]
     volumes: ["n3:/var/lib/quorumlog"]
+  archiver:
+    <<: *member
+    command: [snapshot, follow, /var/lib/quorumlog/archive]
+    environment:
+      QUORUMLOG_ENDPOINTS: http://n1:2379,http://n2:2379,http://n3:2379
+    healthcheck:
+      test: ["CMD", "quorumlog", "snapshot", "status", "/var/lib/quorumlog/archive", "--fail-if-silent", "1m"]
+      interval: 1m
+      timeout: 10m
+      start_period: 60s
+    volumes: ["${ARCHIVE_DIR:-archive}:/var/lib/quorumlog"]
 
 volumes:
+  archive:
   n1:
   n2:
   n3:

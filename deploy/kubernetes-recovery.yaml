@@ -29,6 +29,12 @@ spec:
     fsGroup: 999
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: {type: RuntimeDefault}
+  affinity:
+    podAntiAffinity: # a new volume must not be made on the machine of the archive
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: quorumlog-archive}
   containers:
     - name: recovery
       image: quorumlog
@@ -50,5 +56,4 @@ spec:
         - {name: backups, mountPath: /var/lib/backups}
   volumes:
     - {name: data, persistentVolumeClaim: {claimName: data-quorumlog-0}}
-    # force-new-cluster needs no backups. If their volume is missing or in another zone, use `emptyDir: {}`.
-    - {name: backups, persistentVolumeClaim: {claimName: quorumlog-backups}}
+    - {name: backups, emptyDir: {}} # for the file to restore

@@ -24,10 +24,10 @@ Write a folder for each host of a cluster with TLS: its certificate, its setting
 a script that installs them. HOST is the DNS name or IP address at which members and clients reach the host.
 NAME is the name of its member, and by default the same. This command contacts no host.
 
-The first run also creates the certificate authorities (CAs), which last ten years, and a folder for the
-client admin. Later runs in the same directory add hosts and clients to that cluster. They keep what you
-have edited in a folder. --load-balancer and --metrics apply to all hosts, present and future. Certificates
-last a year.
+The first run also creates the certificate authorities (CAs), which last ten years, a folder for the client
+admin, and clients/archive-host, which installs the continuous backup on a further machine. Later runs in the
+same directory add hosts and clients to that cluster. They keep what you have edited in a folder.
+--load-balancer and --metrics apply to all hosts, present and future. Certificates last a year.
 
 Keep the directory, and keep it secret: whoever has its folder ca has full access to the cluster.
 """
@@ -44,7 +44,6 @@ examples:
 """
 
 _COMMAND: Final = "quorumlog configure"
-_HOST_FILES: Final = ("quorumlog.service", "install.sh")
 
 _UPDATE_OTHER_HOSTS: Final = (
     "once that member serves, install each other host's folder with --replace-settings too, one at a time, "
@@ -140,13 +139,19 @@ def run_configure(args: argparse.Namespace) -> Exit:
     status = print_locally(args, lambda output: _print(output, changes), default_output="table")
     if advice := _advice_after_move(hosts[0], changes[-1].folder) if args.move else _advice(changes):
         complain(_COMMAND, advice)
+    for each in changes:
+        if each.files and each.folder == Path(args.dir, "clients", directory.ARCHIVE_HOST):
+            advice = "for the continuous backup, run this with a machine that has no member"
+            complain(_COMMAND, f"{advice}: {_script(each.folder)} root@HOST")
     if args.move:
         complain(_COMMAND, _UPDATE_OTHER_HOSTS)
     return status
 
 
 def _host_files() -> dict[str, bytes]:
-    return {name: Path(deploy_path(name)).read_bytes() for name in _HOST_FILES}
+    from quorumlog_cli.hosts.directory import HOST_FILES
+
+    return {name: Path(deploy_path(name)).read_bytes() for name in HOST_FILES}
 
 
 def _print(output: Output, changes: Sequence[Change]) -> None:

@@ -2,7 +2,8 @@
 
     ca/             the CAs with their keys, and cluster.json: the initial members, tokens and options
     hosts/NAME/     what a host needs: its certificate and key, settings, the unit, and install.sh
-    clients/NAME/   what a client needs: its certificate and key, and its variables
+    clients/NAME/   what a client needs: its certificate and key, and its variables. That of the
+                    archiver also has its unit, and install.sh
 
 Members and clients have different CAs, so that a client cannot pose as a member. The hosts of the first run
 found the cluster. Later ones can only join it.
@@ -39,12 +40,18 @@ from raft import sync_file, sync_path
 
 ADMIN: Final = "admin"
 """The client that every cluster gets. It alone has the operator's token for the coordinator."""
+ARCHIVE_HOST: Final = "archive-host"
+"""The other one, for the continuous backup. Its certificate is that of the user root."""
 
 _PARTIAL: Final = ".partial"
 _MEMBER_CERTIFICATE: Final = "member.crt"
 _CLIENT_CERTIFICATE: Final = "client.crt"
 _SETTINGS: Final = "quorumlog.toml"
 _SCRIPT: Final = "install.sh"
+_MEMBER_FILES: Final = ("quorumlog.service", _SCRIPT)
+_ARCHIVER_FILES: Final = ("quorumlog-archive.service", _SCRIPT)
+HOST_FILES: Final = (*_MEMBER_FILES, *_ARCHIVER_FILES)
+"""The files of deploy/ that folders get."""
 
 
 class DirectoryError(Exception):
@@ -133,8 +140,8 @@ def configure(
     load_balancers: Sequence[str] = (),
     has_metrics: bool = False,
 ) -> list[Change]:
-    """Write the folders that are missing, and add the hosts to the endpoints of all clients. Each new host
-    also gets `host_files`. The options apply to all hosts, present and future. Raises DirectoryError and
+    """Write the folders that are missing, and add the hosts to the endpoints of all clients. `host_files` has
+    the content of HOST_FILES. The options apply to all hosts, present and future. Raises DirectoryError and
     OSError."""
     _check_distinct(hosts)
     if hosts:
@@ -153,8 +160,8 @@ def configure(
             added = [host for host in hosts if host not in present]
             edit = partial(edits.variables_with_hosts, added=added, members=members)
             updated = _updated_clients(directory, cluster, edit) if added else {}
-            for name in dict.fromkeys([ADMIN, *clients, *updated]):
-                changes.append(updated.get(name) or _client(directory, cluster, name, members))
+            for name in dict.fromkeys([ADMIN, ARCHIVE_HOST, *clients, *updated]):
+                changes.append(updated.get(name) or _client(directory, cluster, name, members, host_files))
         # Hosts last: once a host has a folder, no later run adds it to the endpoints.
         _write(directory, sorted(changes, key=lambda each: each.folder.parent == directory / "hosts"))
         return changes
@@ -301,7 +308,7 @@ def _new_host(
         "store-ca.crt": cluster.store_ca.pem.certificate,
         "tokens": f"{cluster.operator_token} operate {ADMIN}\n".encode(),
         _SETTINGS: settings.encode(),
-        **host_files,
+        **{name: host_files[name] for name in _MEMBER_FILES},
     }
     return Change(folder, "created", cluster.members_ca.expiry_of(pair.certificate), files)
 
@@ -351,16 +358,20 @@ def _edited(path: Path, edit: Callable[[str], str]) -> bytes | None:
     return None if after == before else after
 
 
-def _client(directory: Path, cluster: _Cluster, name: str, members: Sequence[Host]) -> Change:
+def _client(
+    directory: Path, cluster: _Cluster, name: str, members: Sequence[Host], host_files: Mapping[str, bytes]
+) -> Change:
     folder = directory / "clients" / name
     if folder.exists():
         return _unchanged(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
-    pair = cluster.store_ca.issue_for_client(name)
+    pair = cluster.store_ca.issue_for_client("root" if name == ARCHIVE_HOST else name)
     files = {
         **_pair_files("client", pair),
         "members-ca.crt": cluster.members_ca.pem.certificate,
         "env": client_variables(members, cluster.operator_token if name == ADMIN else "").encode(),
     }
+    if name == ARCHIVE_HOST:
+        files |= {each: host_files[each] for each in _ARCHIVER_FILES}
     return Change(folder, "created", cluster.store_ca.expiry_of(pair.certificate), files)
 
 

@@ -30,6 +30,7 @@ from tests.cli.helpers import Outcome, assert_one_line
 from tests.support import ROOT
 
 TOP = Path("quorumlog-config")
+HOST_FILES = dict.fromkeys(directory.HOST_FILES, b"")
 THREE = ("n1=10.0.0.1", "DB2.example", "n3=[fd00::3]")
 HOSTS = [Host.parse(each) for each in THREE]
 
@@ -112,7 +113,9 @@ def handshake(host: str, address: str, client: str, *, trusted: str) -> None:
 
 
 def test_each_host_gets_a_private_folder_without_the_keys_of_the_cas() -> None:
-    assert configure(*THREE) == dict.fromkeys(("ca", "n1", "db2.example", "n3", "admin"), "created")
+    assert configure(*THREE) == dict.fromkeys(
+        ("ca", "n1", "db2.example", "n3", "admin", "archive-host"), "created"
+    )
 
     written = files()
     assert not [path for path in (TOP, *TOP.rglob("*")) if path.stat().st_mode & 0o077]
@@ -153,8 +156,14 @@ def test_a_host_and_a_client_are_added_and_only_the_endpoints_change() -> None:
 
     states = configure("n1=10.0.0.1", "n4=10.0.0.4", "--client", "app")
 
-    assert states == {"n1": "unchanged", "n4": "created", "admin": "updated", "app": "created"}
-    assert changed(before) == {"clients/admin/env"}
+    assert states == {
+        "n1": "unchanged",
+        "n4": "created",
+        "admin": "updated",
+        "archive-host": "updated",
+        "app": "created",
+    }
+    assert changed(before) == {"clients/admin/env", "clients/archive-host/env"}
     assert all(f"10.0.0.4:{port}'" in text_of("clients/admin/env") for port in (2379, 36789))
     handshake("n4", "10.0.0.4", "clients/app/client", trusted="store-ca.crt")
     assert len(member("n4").members) == 4
@@ -166,7 +175,7 @@ def test_a_host_and_a_client_are_added_and_only_the_endpoints_change() -> None:
 def test_endpoints_that_name_no_member_are_left_alone() -> None:
     configure(*THREE, "--client", "app")
     edit("clients/app/env", "'https:.*'", "'https://db.example:443'")
-    assert configure("n4=10.0.0.4") == {"n4": "created", "admin": "updated"}
+    assert configure("n4=10.0.0.4") == {"n4": "created", "admin": "updated", "archive-host": "updated"}
 
 
 def test_a_repeated_run_keeps_edited_endpoints() -> None:
@@ -284,13 +293,13 @@ def test_a_founder_that_is_written_again_is_the_same_member() -> None:
 def test_a_renewal_replaces_only_certificates_even_expired_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(certificates, "_now", lambda: datetime.now(UTC) - timedelta(days=3600))
-        directory.configure(TOP, HOSTS, [], {})
+        directory.configure(TOP, HOSTS, [], HOST_FILES)
     before = files()
 
     assert configure("--renew", "n1") == {"n1": "renewed"}
     assert changed(before) == {"hosts/n1/member.crt"}
     assert configure("--renew", *THREE) == {host.name: "renewed" for host in HOSTS}
-    assert len(configure("--renew")) == len(changed(before)) == 4
+    assert len(configure("--renew")) == len(changed(before)) == 5
     handshake("n3", "fd00::3", "clients/admin/client", trusted="store-ca.crt")
     assert days_left("hosts/n1/member.crt") == days_left("ca/members-ca.crt") == 53
 
@@ -298,7 +307,7 @@ def test_a_renewal_replaces_only_certificates_even_expired_ones(monkeypatch: pyt
 def test_an_expired_ca_issues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(certificates, "_now", lambda: datetime.now(UTC) - timedelta(days=4000))
-        directory.configure(TOP, HOSTS, [], {})
+        directory.configure(TOP, HOSTS, [], HOST_FILES)
     assert_one_line(refused("--renew"), 2, "the CA expired")
     assert_one_line(refused("n4=10.0.0.4"), 2, "the CA expired")
 
@@ -333,7 +342,7 @@ def test_a_host_that_would_need_quoting_or_cannot_be_reached_is_refused(text: st
     ],
 )
 def test_a_mistake_changes_nothing(arguments: str, says: str) -> None:
-    directory.configure(TOP, HOSTS, [], {})
+    directory.configure(TOP, HOSTS, [], HOST_FILES)
     assert_one_line(refused(*arguments.split()), 2, says)
     assert not Path("missing").exists()
 
@@ -344,7 +353,7 @@ def test_a_mistake_changes_nothing(arguments: str, says: str) -> None:
 )
 def test_a_damaged_or_foreign_file_is_named(path: str, says: str) -> None:
     for top in (TOP, Path("other")):
-        directory.configure(top, HOSTS, [], {})
+        directory.configure(top, HOSTS, [], HOST_FILES)
     shutil.copy(Path("other", path), TOP / path)
     assert_one_line(refused("--renew"), 2, path[:-4], says)
     (TOP / path).write_text("damaged")
@@ -352,7 +361,7 @@ def test_a_damaged_or_foreign_file_is_named(path: str, says: str) -> None:
 
 
 def test_lost_cas_are_not_replaced() -> None:
-    directory.configure(TOP, HOSTS, [], {})
+    directory.configure(TOP, HOSTS, [], HOST_FILES)
     shutil.rmtree(TOP / "ca")
     assert_one_line(refused(*THREE), 2, "has no folder ca")
 
@@ -365,7 +374,7 @@ def test_after_a_crash_at_any_sync_each_folder_is_whole_and_a_second_run_finishe
     with monkeypatch.context() as patch:
         for name in ("sync_file", "sync_path"):
             patch.setattr(directory, name, lambda _: shutil.copytree(TOP, f"crashes/{next(numbers)}"))
-        directory.configure(TOP, HOSTS[:1], [], {})
+        directory.configure(TOP, HOSTS[:1], [], HOST_FILES)
         directory.renew(TOP, [], [])
     whole = files().keys()
     monkeypatch.setattr(directory, "sync_file", lambda _: None)
@@ -376,7 +385,7 @@ def test_after_a_crash_at_any_sync_each_folder_is_whole_and_a_second_run_finishe
         found = {name: content for name, content in files(left).items() if not name.startswith(".partial")}
         folders = set(map(os.path.dirname, found))
         assert found.keys() == {name for name in whole if os.path.dirname(name) in folders}
-        directory.configure(left, HOSTS[:1], [], {})
+        directory.configure(left, HOSTS[:1], [], HOST_FILES)
         assert files(left).keys() == whole and found.items() <= files(left).items()
 
 
@@ -386,13 +395,13 @@ def test_a_full_disk_leaves_no_key_behind(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(directory, "sync_file", fail)
     with pytest.raises(OSError, match="full"):
-        directory.configure(TOP, HOSTS, [], {})
+        directory.configure(TOP, HOSTS, [], HOST_FILES)
     assert not os.listdir(TOP)
 
 
 def test_runs_at_the_same_time_make_one_cluster() -> None:
     with ThreadPoolExecutor() as threads:
-        runs = list(threads.map(lambda host: directory.configure(TOP, [host], [], {}), HOSTS))
+        runs = list(threads.map(lambda host: directory.configure(TOP, [host], [], HOST_FILES), HOSTS))
     assert sum(change.folder.name == "ca" for run in runs for change in run) == 1
     assert len({content for name, content in files().items() if name.endswith("members-ca.crt")}) == 1
 

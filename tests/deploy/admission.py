@@ -35,7 +35,6 @@ def apply_all(directory: Path) -> None:
     kubectl("create", "serviceaccount", "default")
     kubectl("apply", "--validate=strict", "-f", "-", stdin=make_secrets(directory, "app"))
     kubectl("apply", "--validate=strict", *(f"--filename={each}" for each in DEPLOY.glob("kubernetes*.yaml")))
-    kubectl("create", "job", "backup", "--from=cronjob/quorumlog-backup")
 
 
 async def listed(api: Api, path: str) -> dict[str, Any]:
@@ -52,11 +51,11 @@ async def check(api: Api) -> None:
         return (budget["status"]["expectedPods"], budget["status"]["desiredHealthy"]) == (3, 2)
 
     pods = await wait_until(
-        all_pods, "the pods of the members, the backup and the recovery exist", poll_s=0.5
+        all_pods, "the pods of the members, the archiver and the recovery exist", poll_s=0.5
     )
     await wait_until(budget_counts_members, "the disruption budget keeps two of three", poll_s=0.5)
     claims = await listed(api, f"{CORE}/persistentvolumeclaims")
-    assert [*claims] == [*(f"data-{name}" for name in MEMBERS), "quorumlog-backups"]
+    assert [*claims] == [*(f"data-{name}" for name in MEMBERS), "quorumlog-archive"]
     assert claims["data-quorumlog-0"]["spec"] == claims["data-quorumlog-1"]["spec"]
     ports = {
         port["name"]: port["containerPort"] for port in pods[MEMBERS[0]]["spec"]["containers"][0]["ports"]
@@ -73,7 +72,11 @@ async def main(directory: Path) -> None:
         async with api_server(find("kube-apiserver"), store, directory) as api:
             apply_all(directory)
             command = [find("kube-controller-manager"), f"--kubeconfig={directory}/kubeconfig"]
-            command += ["--controllers=statefulset,job,disruption", "--secure-port=0", "--leader-elect=false"]
+            command += [
+                "--controllers=statefulset,deployment,replicaset,disruption",
+                "--secure-port=0",
+                "--leader-elect=false",
+            ]
             controllers = store.spawn(command, directory / "controllers.log")
             try:
                 await check(api)

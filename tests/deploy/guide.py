@@ -1,4 +1,4 @@
-"""Types the commands of docs/operations/deploy.md as they are printed, on a workstation with seven hosts."""
+"""Types the commands of docs/operations/deploy.md as they are printed, on a workstation with eight hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.cluster import netns
 from tests.support.cluster.cluster import HANG_S
 
 COMMANDS_MAX = 10
-ADDRESSES = [f"10.0.0.{number}" for number in range(1, 8)]
+ADDRESSES = [f"10.0.0.{number}" for number in (*range(1, 8), 9)]
 
 
 def commands(page: str, heading: str) -> list[str]:
@@ -99,6 +99,15 @@ def set_up(you: Workstation, hosts: Hosts) -> None:
         assert hosts.path(ADDRESSES[0], f"/etc/quorumlog/{name}").stat().st_mode & 0o777 == 0o640
 
 
+def check_the_archive(you: Workstation) -> None:
+    """A member says that the archive is up to date. Neither is installed on the other's machine."""
+    metric = "curl -sf --noproxy '*' http://10.0.0.{}:2381/metrics | grep '^quorumlog_last_archived.* [1-9]'"
+    you.type(f"until {' || '.join(metric.format(host) for host in (1, 2, 3))}; do sleep 0.5; done")
+    you.type("ssh root@10.0.0.9 'quorumlog snapshot status /var/lib/quorumlog-archive --fail-if-silent 1m'")
+    you.is_refused("quorumlog-config/clients/archive-host/install.sh root@10.0.0.1", "has a member")
+    you.is_refused("quorumlog-config/hosts/n1/install.sh root@10.0.0.9", "has an archive")
+
+
 def add_an_application(you: Workstation) -> None:
     you.follow(commands("security", "Users and roles"))
     you.type("quorumlog put config/colour blue")
@@ -170,6 +179,8 @@ def renew(you: Workstation, hosts: Hosts) -> None:
 
     output = you.follow(commands("deploy", "Renew the certificates"))
     assert "replaced /etc/quorumlog/member.crt" in output and "kept /etc/quorumlog.toml" in output
+    assert "replaced /etc/quorumlog-archive/client.crt" in output
+    assert "db5.example" in hosts.path("10.0.0.9", "/etc/quorumlog-archive.env").read_text()
     you.is_refused(f"quorumlog-config/hosts/n2/install.sh root@{address}", "has another member")
     renewed = ssl.PEM_cert_to_DER_cert((you.directory / "quorumlog-config/hosts/n1/member.crt").read_text())
     assert before != renewed == you.certificate_at(address) and settings.read_text() == edited
@@ -189,6 +200,7 @@ def follow_the_guide(engine: Engine) -> None:
         you = Workstation(directory, shell, hosts)
         try:
             set_up(you, hosts)
+            check_the_archive(you)
             add_an_application(you)
             open_the_metrics_port_later(you, hosts)
             use_one_name(you, engine)

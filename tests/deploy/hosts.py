@@ -22,8 +22,8 @@ _PROGRAMS = Path(sys.executable).parent
 _STAND_INS = {
     "ssh": 'exec "$(dirname "$0")/../${1#root@}/enter" sh -c "$2"',
     "useradd": 'echo "${!#}:x:0:0::/:/bin/false" >>/etc/passwd; echo "${!#}:x:0:" >>/etc/group',
-    "systemctl": '[[ $* != "enable --now --no-block quorumlog" ]] || : >/etc/enabled\n'
-    '[[ $* != "stop quorumlog" ]] || : >/etc/stopped',
+    "systemctl": '[[ $* != "enable --now --no-block "* ]] || echo "$4" >/etc/enabled\n'
+    "[[ $1 != stop ]] || : >/etc/stopped",
 }
 
 
@@ -90,10 +90,14 @@ class Hosts:
         for enabled in sorted(self._directory.glob("*/etc/enabled")):
             address = enabled.parents[1].name
             if address not in self.members:
-                unit = self.path(address, "/etc/systemd/system/quorumlog.service").read_text()
+                unit = self.path(
+                    address, f"/etc/systemd/system/{enabled.read_text().strip()}.service"
+                ).read_text()
                 [command] = re.findall("^ExecStart=(.*)", unit, re.MULTILINE)
+                files = re.findall("^EnvironmentFile=(.*)", unit, re.MULTILINE)
+                variables = [line for file in files for line in self.path(address, file).read_text().split()]
                 self.members[address] = start_child(
-                    [str(self.path(address, "enter")), *command.split()],
+                    [str(self.path(address, "enter")), "env", *variables, *command.split()],
                     self._engine.directory / f"{address}.log",
                     self.environment,
                 )

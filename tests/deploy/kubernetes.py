@@ -93,6 +93,8 @@ class Kubernetes:
             match volume:
                 case {"secret": {"secretName": source}} | {"persistentVolumeClaim": {"claimName": source}}:
                     volumes[volume["name"]] = source
+                case {"emptyDir": _}:
+                    volumes[volume["name"]] = f"{volume['name']}-{name}"
         mounts = {
             each["mountPath"]: self.engine.volume(volumes[each["name"]]) for each in spec["volumeMounts"]
         }

@@ -196,24 +196,27 @@ async def lifecycle(engine: Engine) -> None:
     await cluster.scale(0)
 
 
-async def back_up(cluster: Kubernetes) -> str:
-    """Run the CronJob on a volume that is full of older backups. Return the name of the new one."""
-    (cron_job,) = objects("CronJob")
-    job = cluster.container("backup", cron_job["spec"]["jobTemplate"]["spec"]["template"]["spec"])
-    volume, keep = cluster.engine.volume("quorumlog-backups"), int(job.environment["KEEP"])
-    old = [f"daily-200001{day + 1:02}T000000Z.snap" for day in range(keep + 1)]
-    for name in (*old, "before-upgrade.snap"):
-        (volume / name).touch()
-    before = {*volume.iterdir()}
-    for mistake in ("KEEP=0", "QUORUMLOG_KEY=missing"):
-        assert (await job.run("env", mistake, *job.command)).returncode != 0
-        assert {*volume.iterdir()} == before, "a job that failed has deleted a backup"
-    (volume / f"{old[0]}.part").touch()  # from a job that was killed
-    done = await job.run(*job.command)
-    assert done.returncode == 0, done.stderr
-    *kept, new = sorted(path.name for path in volume.glob("*.snap*"))
-    assert kept == ["before-upgrade.snap", *old[2:]]
-    return new
+ARCHIVE = "/var/lib/backups/archive"
+
+
+def start_archiver(cluster: Kubernetes) -> Container:
+    (deployment,) = objects("Deployment")
+    archiver = cluster.container("archiver", deployment["spec"]["template"]["spec"])
+    archiver.start()
+    return archiver
+
+
+async def archive_a_put(cluster: Kubernetes, archiver: Container, value: str) -> None:
+    """Write a key, and wait until newest.snap from the archive has it."""
+    put = json.loads(await cluster.pods[0].quorumlog(f"put app/key {value} -o json {PATIENT}"))
+    save = f"quorumlog snapshot save /var/lib/backups/newest.snap --force --from {ARCHIVE} -o json"
+
+    async def has_it() -> bool:
+        archiver.assert_running()
+        done = await archiver.run(*save.split())
+        return done.returncode == 0 and json.loads(done.stdout)["revision"] >= put["header"]["revision"]
+
+    await wait_until(has_it, f"the archive has {value}", poll_s=1)
 
 
 async def recover(cluster: Kubernetes, command: str, expected: bytes) -> None:
@@ -237,9 +240,8 @@ async def recovery(engine: Engine) -> None:
     await cluster.scale(3)
     await enable_authentication(cluster.pods[0])
     await cluster.pods[0].quorumlog(f"tx list {PATIENT}")
-    await cluster.pods[0].quorumlog(f"put app/key saved {PATIENT}")
-    backup = await back_up(cluster)
-    await cluster.pods[0].quorumlog(f"put app/key newer {PATIENT}")
+    archiver = start_archiver(cluster)
+    await archive_a_put(cluster, archiver, "first")
 
     cluster.crash(1, 2)
     cluster.delete_claims(1, 2)
@@ -248,11 +250,26 @@ async def recovery(engine: Engine) -> None:
         await assert_waiting(cluster, ordinal, "without a majority")
     await cluster.scale(0)
     cluster.delete_claims(1, 2)
-    await recover(cluster, "force-new-cluster --data-dir /var/lib/quorumlog/data --yes", b"newer")
+    await recover(cluster, "force-new-cluster --data-dir /var/lib/quorumlog/data --yes", b"first")
+    await archive_a_put(cluster, archiver, "second")
 
     await cluster.scale(0)
     cluster.delete_claims(0, 1, 2)
-    await recover(cluster, f"snapshot restore /var/lib/backups/{backup}", b"saved")
+    await cluster.scale(3)  # an empty cluster
+
+    async def is_refused() -> bool:
+        return "is the archive of another cluster" in archiver.log.read_text()
+
+    await wait_until(is_refused, "the archiver refuses the empty cluster", poll_s=0.2)
+    await cluster.scale(0)
+    cluster.delete_claims(0, 1, 2)
+    await archiver.quorumlog(f"snapshot save /var/lib/backups/newest.snap --force --from {ARCHIVE}")
+    shutil.copy(engine.volume("quorumlog-archive") / "newest.snap", engine.volume("backups-recovery"))
+    await recover(cluster, "snapshot restore /var/lib/backups/newest.snap", b"second")
+    await archive_a_put(cluster, archiver, "third")
+    status = json.loads(await archiver.quorumlog(f"snapshot status {ARCHIVE} -o json"))
+    assert len(status["older_archives"]) == 2
+    await archiver.stop()
     await cluster.scale(0)
 
 
@@ -265,12 +282,14 @@ def image(*arguments: str) -> tuple[list[str], dict[str, str]]:
 
 async def compose(engine: Engine) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    command, variables = image()
     containers: dict[str, Container] = {}
 
     async def up(*names: str) -> None:
         for name in names:
-            volumes = (each.split(":") for each in services[name]["volumes"])
+            command, variables = image(*services[name].get("command", ()))
+            volumes = (
+                re.sub(r"\$\{\w+:-(.*)}", r"\1", each).split(":") for each in services[name]["volumes"]
+            )
             mounts = {target: engine.volume(source) for source, target in volumes}
             containers[name] = Container(
                 engine, name, command, variables | services[name]["environment"], mounts

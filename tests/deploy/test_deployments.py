@@ -36,7 +36,7 @@ def test_no_write_is_lost_while_pods_lose_volumes_scale_and_move(tmp_path: Path)
     run(tmp_path, "scenarios", "lifecycle")
 
 
-def test_pods_recover_from_one_volume_and_from_a_backup_of_the_cron_job(tmp_path: Path) -> None:
+def test_pods_recover_from_one_volume_and_from_the_archive(tmp_path: Path) -> None:
     run(tmp_path, "scenarios", "recovery")
 
 

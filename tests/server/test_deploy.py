@@ -32,7 +32,7 @@ def test_the_unit_restarts_a_member_whose_key_is_late() -> None:
 
 
 def test_the_containers() -> None:
-    text = (DEPLOY / "compose.yaml").read_text()
+    text = (DEPLOY / "compose.yaml").read_text().partition("  archiver:")[0]
     common, _, services = text.partition("services:")
     variables = re.compile(r"^ +(QUORUMLOG_\w+): \"?([^\s\"]+)", re.MULTILINE)
     members = [dict(variables.findall(common + service)) for service in services.split("<<: *member")[1:]]

@@ -19,6 +19,7 @@ MET, LEADER = "quorumlog_ack_policy_met{", "etcd_server_has_leader{"
 SYNC, MISSED = 'quorumlog_ack_policy_state{state="sync",', "quorumlog_ack_no_tx_total{"
 SUSPENDED = "quorumlog_ack_policy_suspended{"
 BACKUP = "quorumlog_last_backup_timestamp_seconds{"
+ARCHIVED = "quorumlog_last_archived_timestamp_seconds{"
 EXPIRY = "quorumlog_server_certificate_expiry_timestamp_seconds{"
 CA = 'quorumlog_certificate_expiry_timestamp_seconds{port="client",role="trusted",common_name="ca",'
 SPACE_LEFT = 'quorumlog_space_left_seconds{limit="disk",'
@@ -57,6 +58,10 @@ HEALTHY = dict.fromkeys((UP, TERM, MET, LEADER, SYNC), "1x20") | dict.fromkeys(
         ({MISSED: "0+1x20"}, ["AckPolicyMissed"]),
         ({MISSED: "0x17 9x2"}, []),
         ({SUSPENDED: "0x19 1"}, ["AckPolicySuspended"]),
+        ({ARCHIVED: "0+60x20"}, []),
+        ({ARCHIVED: "0x20"}, ["ArchiveSilent"]),
+        ({ARCHIVED: "0+60x10 600x9"}, ["ArchiveSilent"]),
+        ({ARCHIVED: "0+60x16 0x3"}, []),  # the member has just restarted
         ({BACKUP: "-100000x20"}, ["BackupOverdue"]),  # promtool's clock begins at 0
         ({BACKUP: "60x5 -100000x14", EXPIRY: "2000000x20"}, []),
         ({EXPIRY: "1000000x20"}, ["CertificateExpires"]),
