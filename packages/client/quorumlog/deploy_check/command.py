@@ -7,6 +7,7 @@ command line.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import sys
 from collections.abc import Sequence
@@ -57,7 +58,7 @@ def main(arguments: Sequence[str], program: str) -> int:
     """Run the command, and return the exit status. `program` is how users call it."""
     args, report, is_usage = build_parser(program).parse_args(arguments), Report(), False
     try:
-        check(Job(args.workflows, args.timeout, args.function), report, is_verbose=args.verbose)
+        asyncio.run(check(Job(args.workflows, args.timeout, args.function), report, is_verbose=args.verbose))
         if not (report.is_in_use or args.allow_unknown):
             raise CheckFailed(_UNKNOWN_SERVICE.format(service=report.service))
     except CheckFailed as error:

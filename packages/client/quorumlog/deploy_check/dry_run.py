@@ -79,7 +79,7 @@ class DryRun(Execution):
 
     def __init__(self, workflow: Answer, connection: DryConnection, settings: Settings) -> None:
         """`workflow` comes from the coordinator, and has its whole journal."""
-        super().__init__(workflow["gid"], _as_claimed(workflow), connection, _NoEffects(), sys.maxsize)  # type: ignore[arg-type]
+        super().__init__(workflow["gid"], _as_claimed(workflow), connection, _NoEffects(), sys.maxsize)
         self.cluster, self._settings = settings.cluster, settings
         self.verdict: Future[Verdict] = Future()
         self.reads = 0

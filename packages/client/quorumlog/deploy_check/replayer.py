@@ -3,7 +3,7 @@
 It writes one JSON object per line to the command, which `event` tells apart:
 
     loaded     the service is imported
-    listed     how many open workflows the service has
+    listed     how many open workflows the service has, and in how many shares
     begun      a replay begins
     judged     the verdict on a workflow
     stuck      the same for a replay that has made no progress. The process then ends
@@ -27,6 +27,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Final, NoReturn, TextIO, TypeVar
+from zlib import crc32
 
 from .._protocol.entries import FORMAT
 from ..databases.sources import import_object
@@ -42,7 +43,9 @@ from .verdicts import CheckFailed, Job, Verdict
 
 Result = TypeVar("Result")
 
-WORKFLOWS_MAX: Final = 2_000
+DIVIDED_FROM: Final = 500
+"""Fewer workflows are not worth a second import of the service."""
+WORKFLOWS_MAX: Final = 1_000
 ENTRIES_MAX: Final = 50_000
 DATA_BYTES_MAX: Final = 32 << 20
 THREADS_MAX: Final = 500
@@ -56,6 +59,8 @@ def main() -> NoReturn:
     try:
         events = os.fdopen(os.dup(1), "w")
         os.dup2(2, 1)  # the service may print
+        if hasattr(os, "register_at_fork"):  # the command would wait for a child that has the pipe
+            os.register_at_fork(after_in_child=events.close)
         job, sys.argv[1:] = Job(*json.loads(sys.argv[1])), []
         try:
             _Replayer(job, events).run()
@@ -126,9 +131,12 @@ class _Replayer:
     def run(self) -> None:
         """Raises CheckFailed."""
         page = self._wait(read_page(self._connection, after=self._job.after))
-        _tell(self._events, "listed", count=page["count"], in_use=page["in_use"])
+        shares = self._job.shares or (2 if page["count"] >= DIVIDED_FROM else 1)
+        _tell(self._events, "listed", count=page["count"], in_use=page["in_use"], shares=shares)
         while page["workflows"]:
             for workflow in page["workflows"]:
+                if crc32(workflow["gid"].encode()) % shares != self._job.share:
+                    continue
                 names = {"gid": workflow["gid"], "function": workflow.get("function", "")}
                 try:
                     _tell(self._events, "judged", **names, verdict=self._judge(workflow))

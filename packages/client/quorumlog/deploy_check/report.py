@@ -6,6 +6,7 @@ import os
 import sys
 import textwrap
 import time
+from bisect import insort
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
@@ -56,15 +57,17 @@ class Report:
         return self.counts.total() - self.counts["left_out"]
 
     def begin(self, count: int, *, is_in_use: bool) -> None:
-        if self._expected is None:
-            self._expected, self.is_in_use = count, is_in_use
-            self._show_progress()
+        self._expected, self.is_in_use = count, is_in_use
+        self._show_progress()
 
     def add(self, gid: str, function: str, verdict: Verdict) -> None:
         self.counts[verdict.kind] += 1
         if verdict.cause:
             key = function, verdict._replace(cause=_without_values(verdict.cause, gid))
-            self._groups.setdefault(key, _Group(function, verdict, [])).ids.append(gid)
+            group = self._groups.setdefault(key, _Group(function, verdict, []))
+            insort(group.ids, gid)
+            if group.ids[0] == gid:
+                self._groups[key] = group._replace(verdict=verdict)
         if time.monotonic() >= self._shown_s + (TERMINAL_INTERVAL_S if self._is_terminal else LOG_INTERVAL_S):
             self._show_progress()
 
@@ -83,7 +86,8 @@ class Report:
 
     def _sorted_groups(self) -> list[_Group]:
         return sorted(
-            self._groups.values(), key=lambda each: ([*_LABELS].index(each.verdict.kind), -len(each.ids))
+            self._groups.values(),
+            key=lambda each: ([*_LABELS].index(each.verdict.kind), -len(each.ids), each.ids[0]),
         )
 
     def as_json(self) -> dict[str, Any]:

@@ -22,6 +22,9 @@ class Job(NamedTuple):
     """Only those whose id comes after this one."""
     abandoned: Sequence[str] = ()
     """The functions that have hung or crashed too often to try again."""
+    share: int = 0
+    shares: int = 0
+    """Into how many shares the workflows are divided. With 0, the replayer decides by their number."""
 
 
 class Place(NamedTuple):

@@ -257,11 +257,14 @@ def test_code_that_hangs_or_exits_is_named_and_the_check_goes_on() -> None:
 
 
 @pytest.mark.slow
-def test_a_full_replayer_hands_over_to_the_next(wrong) -> None:
-    limit = "from quorumlog.deploy_check import replayer\nreplayer.WORKFLOWS_MAX = 7\n"
-    Path("small.py").write_text(f"from shop import flows\n{limit}open('imports', 'a').write('.')\n")
-    assert check("wrong", "small:flows", "--json").report == wrong.report
-    assert Path("imports").read_text() == "...."
+@pytest.mark.parametrize(("limit", "replayers"), [("WORKFLOWS_MAX = 7", 4), ("DIVIDED_FROM = 7", 2)])
+def test_several_replayers_find_the_same(wrong, tmp_path: Path, limit: str, replayers: int) -> None:
+    Path("small.py").write_text(
+        "from shop import flows\nfrom quorumlog.deploy_check import replayer\n"
+        f"replayer.{limit}\nopen('{tmp_path}/imports', 'a').write('.')\n"
+    )
+    assert check("wrong", "small:flows", "--json", PYTHONDONTWRITEBYTECODE="1").report == wrong.report
+    assert (tmp_path / "imports").read_text() == "." * replayers
 
 
 @pytest.mark.slow
