@@ -61,6 +61,12 @@ def test_a_page_runs_every_example() -> None:
     """The programs in docs/examples have tests of their own, and may need only the runtime dependencies.
     tests/process/search runs the classic bugs."""
     run = {word for page in PAGES for command in page.commands() for word in command.words}
+    run |= {
+        PurePath(path).with_name(f"{name}.py").as_posix()
+        for path in run & EXAMPLES.keys()
+        if path.endswith(".py")
+        for name in imports(EXAMPLES[path])
+    }
     others = {path for path in EXAMPLES if not path.startswith("examples/classic_bugs/")} - run
     assert not [path for path in others if path.startswith("examples/")]
     assert {name for path in others for name in imports_of(path, EXAMPLES)} <= importable_modules()

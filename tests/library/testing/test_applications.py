@@ -8,6 +8,7 @@ from typing import Annotated
 
 import flask
 import pytest
+from anyio import from_thread
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.test import override_settings
@@ -60,6 +61,10 @@ def calling(*urls: str):
     return Workflows("shop").workflow(call)
 
 
+def blocking_middleware(get_response):
+    return lambda request: get_response(request)
+
+
 @pytest.fixture(params=["fastapi", "starlette", "flask", "django wsgi", "django asgi"])
 def wallet(request, connect, tmp_path):
     """An application that accepts only signed calls."""
@@ -73,6 +78,7 @@ def wallet(request, connect, tmp_path):
         middleware = [
             "django.middleware.common.CommonMiddleware",
             "django.middleware.csrf.CsrfViewMiddleware",
+            f"{__name__}.blocking_middleware",
         ]
         with override_settings(ROOT_URLCONF=urls, ALLOWED_HOSTS=["wallet"], MIDDLEWARE=middleware):
             yield WSGIHandler() if request.param == "django wsgi" else ASGIHandler()
@@ -144,6 +150,7 @@ def test_a_lifespan_dependencies_and_routes_with_def(connect) -> None:
 
     @app.post("/a b")
     def route(request: Request, q: str, tasks: BackgroundTasks, opened: Annotated[str, Depends(opens)]):
+        from_thread.run(asyncio.sleep, 1)
         tasks.add_task(asyncio.sleep, 60)  # beyond the timeout of the call
         return [request.state.pool, opened, q, SyncWorkflowClient("shop").run(other, "other-1")]
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import runpy
+import shutil
+import sys
 import time
 from dataclasses import dataclass
 from datetime import date
@@ -23,6 +26,7 @@ from quorumlog import (
     outbox,
 )
 from quorumlog.testing import across_deploy, everywhere, run_once
+from tests.support import ROOT
 
 DAY_S = 86_400
 flows = Workflows("shop")
@@ -158,3 +162,13 @@ async def test_a_test_with_an_event_loop_gets_it_back_as_it_was() -> None:
         while not ticks:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     assert ticking.cancel()
+
+
+def test_the_tests_of_the_example(tmp_path, monkeypatch) -> None:
+    monkeypatch.syspath_prepend(shutil.copytree(ROOT / "examples/orders", tmp_path / "orders"))
+    try:
+        names = runpy.run_path(str(tmp_path / "orders/test_shop.py"))
+        names["test_an_order_is_paid_and_consumed"]()
+        names["test_an_order_is_refused_and_undone"]()
+    finally:
+        del sys.modules["shop"], sys.modules["account"]

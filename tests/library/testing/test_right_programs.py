@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from contextlib import closing, suppress
 from functools import partial
 
@@ -37,68 +38,25 @@ def reserve(run: Run, what: str, **options):
     return run.step(take, what, undo=give_back, **options)
 
 
+def register(flows: Workflows, names: dict) -> dict:
+    return {name: flows.workflow(each) for name, each in names.items() if inspect.iscoroutinefunction(each)}
+
+
 def programs(flows: Workflows) -> dict:
     """Each takes "a" and "b", or neither if it is rolled back."""
+    return without_children(flows) | with_children(flows)
 
-    @flows.workflow
-    async def pack(run: Run, what: str) -> None:
-        await reserve(run, what)
 
-    @flows.workflow
-    async def ship(run: Run, what: str) -> None:
-        await run.point_of_no_return()
-        await run.step(take, what)
-
-    def unpack(gid: str, what: str) -> None:
-        held.discard(what)
-
+def without_children(flows: Workflows) -> dict:
     async def point_of_no_return(run: Run) -> None:
         await reserve(run, "a")
         await run.point_of_no_return()
         await run.step(take, "b", timeout_s=5, retry=Retry(attempts=2))
 
-    async def child_after_the_point(run: Run) -> None:
-        await reserve(run, "a")
-        await run.point_of_no_return()
-        await pack.run(f"{run.id}-pack", "b")
-
-    async def child_with_the_point(run: Run) -> None:
-        await reserve(run, "a")
-        await run.step(ship.run, f"{run.id}-ship", "b", undo=unpack)
-
     async def one_attempt_after_the_point(run: Run) -> None:
         await reserve(run, "a")
         await run.point_of_no_return()
         await run.step(take, "b", retry=Retry(attempts=1))
-
-    async def started_child(run: Run) -> None:
-        await run.step(pack.start, f"{run.id}-pack", "b")
-        await run.step(pack.run, f"{run.id}-pack", "b", undo=unpack)
-        await reserve(run, "a")
-
-    @flows.workflow
-    async def refund(run: Run, what: str) -> None:
-        await run.step(give_back, what)
-
-    async def child_as_compensation(run: Run) -> None:
-        async def undo(what: str) -> None:
-            await refund.run(f"{run.id}-refund", what)
-
-        await run.step(take, "a", undo=undo)
-        raise Refused("sold out")
-
-    async def children(run: Run) -> None:
-        await run.gather(
-            lambda run: run.step(pack.run, f"{run.id}-a", "a", undo=unpack),
-            lambda run: run.step(pack.run, f"{run.id}-b", "b", undo=unpack),
-        )
-
-    async def caught_child(run: Run) -> None:
-        await reserve(run, "a")
-        try:
-            await run.step(pack.run, f"{run.id}-1", "b", undo=unpack)
-        except Refused:
-            await run.step(pack.run, f"{run.id}-2", "b", undo=unpack)
 
     async def tasks(run: Run) -> None:
         await asyncio.gather(reserve(run, "a"), reserve(run, "b"))
@@ -153,17 +111,70 @@ def programs(flows: Workflows) -> dict:
         await run.step(take, "a")
         await run.step(take, "b")
 
+    return register(flows, locals())
+
+
+def with_children(flows: Workflows) -> dict:
+    @flows.workflow
+    async def pack(run: Run, what: str) -> None:
+        await reserve(run, what)
+
+    @flows.workflow
+    async def ship(run: Run, what: str) -> None:
+        await run.point_of_no_return()
+        await run.step(take, what)
+
+    def unpack(gid: str, what: str) -> None:
+        held.discard(what)
+
+    async def child_after_the_point(run: Run) -> None:
+        await reserve(run, "a")
+        await run.point_of_no_return()
+        await pack.run(f"{run.id}-pack", "b")
+
+    async def child_with_the_point(run: Run) -> None:
+        await reserve(run, "a")
+        await run.step(ship.run, f"{run.id}-ship", "b", undo=unpack)
+
+    async def started_child(run: Run) -> None:
+        await run.step(pack.start, f"{run.id}-pack", "b")
+        await run.step(pack.run, f"{run.id}-pack", "b", undo=unpack)
+        await reserve(run, "a")
+
+    @flows.workflow
+    async def refund(run: Run, what: str) -> None:
+        await run.step(give_back, what)
+
+    async def child_as_compensation(run: Run) -> None:
+        async def undo(what: str) -> None:
+            await refund.run(f"{run.id}-refund", what)
+
+        await run.step(take, "a", undo=undo)
+        raise Refused("sold out")
+
+    async def children(run: Run) -> None:
+        await run.gather(
+            lambda run: run.step(pack.run, f"{run.id}-a", "a", undo=unpack),
+            lambda run: run.step(pack.run, f"{run.id}-b", "b", undo=unpack),
+        )
+
+    async def caught_child(run: Run) -> None:
+        await reserve(run, "a")
+        try:
+            await run.step(pack.run, f"{run.id}-1", "b", undo=unpack)
+        except Refused:
+            await run.step(pack.run, f"{run.id}-2", "b", undo=unpack)
+
     async def direct_child(run: Run) -> None:
         await reserve(run, "a")
         with suppress(RolledBack):
             await asyncio.wait_for(refund.run(f"{run.id}-refund", "c"), 3600)
         await reserve(run, "b")
 
-    found = {name: each for name, each in locals().items() if asyncio.iscoroutinefunction(each)}
-    return {name: flows.workflow(each) for name, each in found.items()}
+    return register(flows, locals())
 
 
-QUICK = ("point_of_no_return", "children")
+QUICK = ("point_of_no_return",)
 NAMES = [
     pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in programs(Workflows("a"))
 ]

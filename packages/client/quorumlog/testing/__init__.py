@@ -20,6 +20,7 @@ The modules of this package:
     process.py        the real workers and clients of such a process
     relay.py          its relay; outboxes.py has the tables and consumers for which that works
     services.py       routes calls to the test's services; applications.py speaks ASGI and WSGI
+    hosting.py        keeps their own workers idle, and their blocking code in this thread
     coordinator.py    runs the coordinator's state machine in memory; records.py has what it stores
     world.py          runs blocking code for the worker
     clocks.py         detects reads of clocks and random numbers outside steps

@@ -26,9 +26,10 @@ from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from .applications import AsgiApplication
 from .borrowed_loop import loop_of_test
 from .faults import Event, Fault
+from .hosting import hosting
 from .process import HaltedByFault
 from .records import Record
-from .services import Service, Services, without_servers
+from .services import Service, Services
 from .simulation import GID, Setup, Simulation
 
 AnyWorkflow: TypeAlias = Workflow[..., Any] | SyncWorkflow[..., Any]
@@ -155,7 +156,7 @@ class Runner:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self._loop = stack.enter_context(loop_of_test())
-            stack.enter_context(without_servers())
+            stack.enter_context(hosting(self._loop))
             for application in self._setup.services.lifespans:
                 self._announce(application, "startup")
                 stack.callback(self._announce, application, "shutdown")

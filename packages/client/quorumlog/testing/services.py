@@ -4,13 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from contextvars import copy_context
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeAlias
-from unittest.mock import patch
 
 from .._protocol.redaction import redact_url
 from .._protocol.signing import VerifiedQuery, with_header_parameters
@@ -19,8 +14,8 @@ from ..http import NO_ANSWER_IN_TIME, Reply
 from ..outbox import Consumer, Relay
 from ..outbox.destinations import BROKERS, check_url
 from ..values import signature_of
-from ..workflows import Workflows
 from .applications import AsgiApplication, Request, answer_with_wsgi
+from .hosting import in_turn
 from .outboxes import Outbox, Subscriber
 
 if TYPE_CHECKING:
@@ -125,7 +120,7 @@ class Network:
                 request = Request.of(method, url, params, headers, body.encode())
                 if isinstance(application, AsgiApplication):
                     return await self._ask(application, request, timeout)
-                reply: Reply = await _in_turn(answer_with_wsgi, application, request)
+                reply: Reply = await in_turn(answer_with_wsgi, application, request)
                 return reply
         except TimeoutError:
             if not timeout.expired():
@@ -150,36 +145,3 @@ class Network:
         if not replies:
             raise RuntimeError("the application has returned without a response")
         return replies[0]
-
-
-def _in_turn(function: Callable[..., Any], *arguments: Any) -> Awaitable[Any]:
-    """Call a blocking function while the event loop has stopped."""
-    return asyncio.get_running_loop().run_in_executor(None, partial(copy_context().run, function, *arguments))
-
-
-@contextmanager
-def without_servers() -> Iterator[None]:
-    """Keep the workers, relays and consumers that an application starts idle, since the test runs its own.
-
-    Starlette calls blocking routes and dependencies through anyio. Those take turns like blocking steps.
-    """
-
-    async def nothing(*_: Any, **__: Any) -> None:
-        pass
-
-    async def wait(relay: Relay, stopped: asyncio.Event) -> None:
-        await stopped.wait()
-
-    async def run_sync(*arguments: Any, **_: Any) -> Any:
-        return await _in_turn(*arguments)
-
-    with ExitStack() as patches:
-        for owner, name, substitute in (
-            (Workflows, "open", nothing),
-            (Relay, "run", wait),
-            (Consumer, "run", wait),
-        ):
-            patches.enter_context(patch.object(owner, name, substitute))
-        if "anyio" in sys.modules:
-            patches.enter_context(patch("anyio.to_thread.run_sync", run_sync))
-        yield
