@@ -96,7 +96,7 @@ def test_a_consumer_with_its_own_database_reverses(shop, tmp_path) -> None:
         fresh=lambda: (shop.fresh(), account.fresh()),
         check=lambda _: (account.notes(), shop.notes()) == ([6], ["refused: not enough money"]),
     )
-    with pytest.raises(AssertionError, match="no relay delivers it: pass `outbox`"):
+    with pytest.raises(AssertionError, match=r"no relay delivers .*shop.db: pass it as `outbox`"):
         run_once(start=partial(shop.send, 6), services=services)
 
 
@@ -127,6 +127,15 @@ def test_a_message_that_nobody_consumes(shop) -> None:
         everywhere(services={"kafka://order": pay}, check=lambda _: True, **setup)
     with pytest.warns(match="nobody consumes kafka://orders"):
         everywhere(check=lambda _: True, **setup)
+
+
+def test_a_second_database_needs_its_relay(shop, tmp_path) -> None:
+    other = Database(tmp_path / "other.db")
+    setup = {"start": partial(other.send, 1), "services": {TOPIC: pay}, "fresh": other.fresh}
+    with pytest.raises(AssertionError, match=r"no relay delivers .*other.db"):
+        run_once(outbox=shop.connect, **setup)
+    run_once(outbox=[shop.connect, other.connect], **setup)
+    assert shop.notes() == [1]
 
 
 def test_mistakes_in_the_services(shop) -> None:

@@ -202,7 +202,10 @@ def test_mistakes_in_the_test_are_explained(database) -> None:
 
     with pytest.raises(AssertionError, match="the same workflow id in each run"):
         database.everywhere(order, start=start)
-    with pytest.raises(AssertionError, match="order has not begun"), pytest.warns(match="pass `outbox`"):
+    with (
+        pytest.raises(AssertionError, match="order has not begun"),
+        pytest.warns(match="pass it as `outbox`"),
+    ):
         database.everywhere(order, start=start, outbox=None)
     with pytest.raises(TypeError, match="also gives it its arguments"):
         database.everywhere(order, 1, start=start)

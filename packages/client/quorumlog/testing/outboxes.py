@@ -125,5 +125,16 @@ class Subscriber(Outbox):
         return series.results[0]
 
 
+async def database_name(database: Database) -> str:
+    """Return the name or the file by which a test tells its databases apart."""
+    if database.is_sqlite:
+        rows = await database.select("SELECT file FROM pragma_database_list WHERE name = 'main'")
+    else:
+        rows = await database.select(
+            "SELECT current_database()" if database.is_postgres else "SELECT DATABASE()"
+        )
+    return str(rows[0][0])
+
+
 def _same(record: Record) -> Record:
     return record

@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 from .._protocol.redaction import redact_url
 from .._protocol.trace_context import TraceContext, trace_fields
-from ..databases import Database
+from ..databases import Database, transact
 from ..errors import Rejected
 from ..http import Reply
 from ..outbox import table
@@ -34,7 +34,7 @@ from ..outbox.table import ASKING, REVERSING, Message
 from ..tls import TlsFiles
 from ..workflows.signals import Gone
 from .faults import Event
-from .outboxes import POLL_S, TIMEOUT_S, Outbox
+from .outboxes import POLL_S, TIMEOUT_S, Outbox, database_name
 
 if TYPE_CHECKING:
     from .process import Process
@@ -97,6 +97,9 @@ class SimulatedRelay:
                     return
 
     async def _work(self, pollers: Sequence[tuple[Outbox, poller.Poller]]) -> None:
+        for outbox, _ in pollers:
+            name = await self._use(outbox, partial(transact, body=database_name))
+            self._simulation.outboxes_polled.add(name)
         while True:
             self._is_woken.clear()
             has_claimed = False
@@ -133,7 +136,6 @@ class SimulatedRelay:
 
     async def _attempt(self, outbox: Outbox, message: Message) -> AttemptResult:
         name, injector = _name_of(message), self._simulation.injector
-        self._simulation.unclaimed.discard(message.id)
         self._reach(Event(f"the relay has claimed {name}", "", is_relay=True))
         result = await self._deliver(outbox, message)
         self.stuck.pop(message.id, None)

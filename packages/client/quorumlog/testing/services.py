@@ -49,7 +49,6 @@ class Services:
                 self._applications[url.rstrip("/") + "/"] = service
             else:
                 self.functions[url] = service
-        self.has_outbox = bool(own)
         self.lifespans = [*asgi.values()]
         self.relays: list[Outbox] = [*own, *(each for some in self.consumers.values() for each in some)]
 

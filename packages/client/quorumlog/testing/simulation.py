@@ -29,6 +29,7 @@ from .clocks import BiasedRandom, Clocks, in_step
 from .coordinator import Coordinator
 from .faults import Fault, Injector
 from .io_loop import IoLoop, WaitsForever
+from .outboxes import database_name
 from .process import Process
 from .records import Record
 from .relay import outbox_clock
@@ -74,8 +75,9 @@ class Simulation:
         """The id of the workflow under test, once that has begun."""
         self.losses: set[str] = set()
         """Why messages have reached nobody, if the test allows that."""
-        self.unclaimed: set[str] = set()
-        """The ids of the messages that were added to an outbox, and that no relay has seen."""
+        self.outboxes_written: set[str] = set()
+        self.outboxes_polled: set[str] = set()
+        """Both have the names of the databases."""
         self.world = SimulatedWorld(loop)
         self.network = Network(self)
         self.clocks = Clocks(self.world.unix_s)
@@ -121,8 +123,8 @@ class Simulation:
 
     def _check_messages(self) -> None:
         """Raise AssertionError if a message has reached nobody, unless the test allows that."""
-        if self.unclaimed and not self.setup.services.has_outbox:
-            self.note_loss("a message was added to an outbox, and no relay delivers it: pass `outbox`")
+        for name in sorted(self.outboxes_written - self.outboxes_polled):
+            self.note_loss(f"no relay delivers the messages in the database {name}: pass it as `outbox`")
         if self._error is not None:
             raise self._error
         for name, result in self._process.relay.stuck.values() if self.setup.is_strict else ():
@@ -174,12 +176,12 @@ class Simulation:
         process = self.outside if IN_START.get() else self._process
         return process.client_of(client, client.name, client._cluster)
 
-    def _add_messages(
+    async def _add_messages(
         self, insert: Callable[..., Awaitable[None]], database: Database, rows: Sequence[Mapping[str, Any]]
-    ) -> Awaitable[None]:
+    ) -> None:
         self._has_new_messages |= IN_START.get()
-        self.unclaimed.update(row["id"] for row in rows)
-        return insert(database, rows)
+        await insert(database, rows)
+        self.outboxes_written.add(await database_name(database))
 
     def _on_idle(self) -> bool:
         """Before time passes, let the workers and the relay see what `start` has done."""
