@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,8 @@ from tests.support.coordinator.guarded import TOKENS
 SHOP = Path(__file__).with_name("shop.py")
 WAITS = {"in_step": "begun", "tainted": "begun", "rolling_back": "rollback", "broken": "done"}
 WAITS |= {"parent": "child", "packed": "child", "new_argument-queued": ""}
-"""The last kind of entry that the old code records, unless that is `wait`."""
+WAITS |= {"branches": "wait wait", "stalled": "wait done"}
+"""The last kinds of entries that the old code records, unless that is one `wait`."""
 
 
 @pytest.fixture(scope="module")
@@ -68,8 +70,7 @@ def all_wait(url: str) -> bool:
     by_id = {each["gid"]: each for each in found}
     for gid, each in by_id.items():
         rest = workflows_of(url, "shop", gid=gid, seen=len(each["entries"])) if gid == "long" else [each]
-        kinds = {"", *(entry["kind"] for entry in rest[0]["entries"])}
-        if WAITS.get(gid, "wait") not in kinds or (gid == "stalled" and "done" not in kinds):
+        if Counter(WAITS.get(gid, "wait").split()) - Counter(entry["kind"] for entry in rest[0]["entries"]):
             return False
     return len(by_id) == 36 and by_id["broken"]["halted"]
 
