@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from typing import Final
 
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, records, workflows
+from coordinator.storage.format_record import Restore
 from coordinator.storage.kv import KV, Write, prefix_end, together
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Effects, Result, Status, Transaction
 from quorumlog._protocol import holds
@@ -44,6 +46,19 @@ async def prepare(kv: KV, format_revision: int) -> None:
         while items := await kv.range(first, end, limit=BATCH):
             await asyncio.gather(*(_prepare(kv, keys.gid_of(item.key), is_paused) for item in items))
             first = items[-1].key + "\0"
+
+
+async def describe(kv: KV, newest: Sequence[Transaction], previous: Restore, now_unix_ms: int) -> Restore:
+    """Return the restore that is resumed now. `newest` has the backup's last transaction, if there is one.
+
+    It includes the losses of a recent one, since a relay may not have run between the two.
+    """
+    clock = await kv.get(keys.CLOCK_UNIX)
+    times = [encoding.decode(clock.value) if clock else 0, *(each.created_unix_ms for each in newest)]
+    now_s, lost_since_s = now_unix_ms // 1000, max(times) // 1000
+    if previous.unix_s and previous.unix_s > now_s - REDELIVERY_S:
+        lost_since_s = min(lost_since_s, previous.lost_since_unix_s)
+    return Restore(max(now_s, previous.unix_s + 1, lost_since_s + 1), lost_since_s)
 
 
 async def _prepare(kv: KV, gid: str, condition: Write) -> None:

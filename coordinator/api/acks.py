@@ -20,7 +20,7 @@ JSON_RPC: Final = "/api/json-rpc"
 _WITHOUT_BARRIER: Final = frozenset(
     (
         "/api/dtmsvr/newGid",  # stores nothing
-        "/v1/workflows/journals",  # likewise
+        *("/v1/workflows/journals", "/v1/workflows/last_restore"),  # likewise
         *(f"/v1/workflows/{name}" for name in ("poll", "await", "renew", "leave")),  # these only bring hints
         JSON_RPC,  # has its errors in the body, and passes the barrier itself
     )

@@ -13,12 +13,12 @@ from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.api.rules import Rule
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, Forbidden, IdTaken
+from coordinator.errors import BadRequest, Conflict, Forbidden, IdTaken
 from coordinator.storage import encoding, workflows
 from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.workflows import Start, Taken, Worker
-from quorumlog._protocol import fingerprints, starts
+from quorumlog._protocol import fingerprints, holds, resending, starts
 from quorumlog._protocol.commands import (
     json_text,
     read_call,
@@ -52,12 +52,18 @@ class Workflows:
                 self.start,
             ),
             Route("POST", "/v1/workflows/message", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message),
+            Route("POST", resending.RESTORE_PATH, Role.SUBMIT, Rule.NO_SERVICE, self.last_restore),
+            Route("POST", resending.RESEND_START_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.start),
+            Route(
+                "POST", resending.RESEND_MESSAGE_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message
+            ),
             Route("POST", "/v1/workflows/send", Role.SUBMIT, Rule.IN_HANDLER, self.send),
             Route("POST", "/v1/workflows/cancel", Role.SUBMIT, Rule.IN_HANDLER, self.cancel),
         ]
 
     async def start(self, request: Request) -> Response:
         """Store a workflow for the workers of its service. This is idempotent."""
+        await self._check_known_restore(request)
         body = bodies.read_body(request)
         client, start = (
             Worker(read_name(body, "service"), _NO_WORKER),
@@ -65,6 +71,9 @@ class Workflows:
         )
         start.transaction.trace = read_trace(request.headers)
         flows, gid = self._coordinator.workflows, start.transaction.gid
+        if request.path == resending.RESEND_START_PATH:
+            start = start._replace(run=holds.impose_resent(start.run))
+            start.transaction.last_error = holds.resent_reason(gid)
         arguments: Any = parse(json_text(body, "arguments"), "arguments")
         if not start.digest:  # the sender is not our library, and may write the same JSON differently
             hashed = starts.hash_arguments(*arguments[:2])
@@ -76,12 +85,25 @@ class Workflows:
         return answer({})
 
     async def send_message(self, request: Request) -> Response:
+        await self._check_known_restore(request)
         body = bodies.read_body(request)
         name, data, message_id = read_message(body)
         await self._coordinator.workflows.send_message(
-            read_name(body, "service"), bodies.read_gid(body), name, data, message_id
+            *(read_name(body, "service"), bodies.read_gid(body), name, data, message_id),
+            is_resent=request.path == resending.RESEND_MESSAGE_PATH,
         )
         return answer({})
+
+    async def last_restore(self, request: Request) -> Response:
+        restore = await self._coordinator.last_restore()
+        fields = {"restored_unix_s": restore.unix_s, "lost_since_unix_s": restore.lost_since_unix_s}
+        return answer(fields | {"now_unix_s": self._coordinator.workflows.tools.unix_ms() // 1000})
+
+    async def _check_known_restore(self, request: Request) -> None:
+        """Raise Conflict if a relay has yet to reopen what the last restore has lost."""
+        known = request.parameters().get(resending.RESTORED_PARAMETER) if request.query else None
+        if known and known[0] != str((await self._coordinator.last_restore()).unix_s):
+            raise Conflict(resending.UNKNOWN_RESTORE)
 
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)

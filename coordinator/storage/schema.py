@@ -289,7 +289,7 @@ _KINDS: Final = (
     Kind("clock|clock-unix", _MS),
     Kind("clock-steady", _object(_all(_MS, "steady unix"))),
     Kind("models", _EPOCH),
-    Kind("format", _object({"cluster": str}, id=str, restored=int), b'{"cluster":""}'),
+    Kind("format", _object({"cluster": str}, id=str, restored=int, lost_since=int), b'{"cluster":""}'),
     Kind("alerts", _ALERTS, b"{}"),
     Kind("marker", None),
 )

@@ -162,10 +162,12 @@ class Actions:
         return [effect]
 
     async def accept(self) -> list[str]:
-        """Let a workflow go on although its replay has other data than its journal."""
+        """Let a workflow go on although it differs from its earlier run."""
+        effect = ""
 
         async def decide(workflow: Workflow) -> Decision:
-            decision = holds.accept(workflow.run, (await workflow.stored()).transaction.last_error)
+            nonlocal effect
+            decision, effect = holds.accept(workflow.run, (await workflow.stored()).transaction.last_error)
             workflow.action = "accept"
             return decision
 
@@ -173,10 +175,7 @@ class Actions:
             await self._apply(decide, "stays as it is")
         except NotRunning:
             raise Conflict(f"workflow {self._gid} has ended") from None
-        return [
-            "It goes on with the data of its replay, and so does a rollback.",
-            "The steps and calls that it has recorded so far are no longer compared.",
-        ]
+        return [effect]
 
     async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
         async def explained(workflow: Workflow) -> Decision:

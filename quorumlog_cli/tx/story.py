@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from kvstore.printable import printable
 from quorumlog._protocol import grpc_calls
-from quorumlog._protocol.holds import CONTRADICTED, DIFFERS, ROLLBACK_HELD, UNCHECKED
+from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE
 from quorumlog._protocol.refusals import Refusal
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
@@ -105,7 +105,7 @@ def describe(
 def _summary(transaction: Json, cluster: Json | None, now: datetime) -> Iterator[tuple[str, str]]:
     yield "status", describe_state(transaction)
     if transaction["attention"]:
-        yield "attention", short(transaction["attention"])
+        yield "attention", printable(transaction["attention"])  # it ends with what to do
     if participant := transaction.get("waits_for"):
         if participant["address"] not in transaction["attention"]:
             yield "waits for", f"{short(participant['address'])}, which {why_blocked(participant, now)}"
@@ -181,8 +181,8 @@ def next_event(transaction: Json, now: datetime) -> str:
         attention = transaction.get("attention") or ""
         command = "accept" if attention.startswith(DIFFERS) else "retry"
         if runs_in.get("waits_for") == "operator":
-            if attention.startswith((CONTRADICTED, UNCHECKED, ROLLBACK_HELD)):
-                return "held after a restore, until `quorumlog tx release`"
+            if attention.startswith(REASONS_AFTER_RESTORE):
+                return "held after a restore, until an operator decides"
             return f"waits for `quorumlog tx {command}` or `tx rollback`"
         if runs_in.get("waits_for") == "turn":
             return "queued behind the concurrency or rate limit of its function"
@@ -423,10 +423,11 @@ def stop_warning(transaction: Json) -> Iterator[str]:
 
 
 AFTER_RESTORE: Final = (
-    "What workflows did after the backup cannot be known: their messages, events, cancels and points of no"
-    " return are lost, and steps without a barrier run again.",
-    "A workflow needs attention if a barrier contradicts its journal, and before it is rolled back.",
-    "See `quorumlog tx list --attention`, and then `quorumlog tx release --attention --reason TEXT`.",
+    "Workflows have lost what came after the backup: their steps, messages, events and cancels.",
+    "One is held if its databases or an outbox show that it went on, and before it is rolled back. Otherwise"
+    " its steps without a barrier run again.",
+    "Once workers and relays run, decide on each workflow in `quorumlog tx list --attention`:"
+    " `quorumlog tx show ID` says how.",
 )
 
 

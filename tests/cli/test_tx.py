@@ -19,7 +19,7 @@ from coordinator.api import Settings
 from coordinator.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Status, Transaction
-from quorumlog._protocol.holds import DIFFERS
+from quorumlog._protocol.holds import DIFFERS, OTHER_STEP
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx import top
 from quorumlog_cli.commands.tx.options import (
@@ -528,6 +528,13 @@ def test_an_action_by_filter_is_announced_and_leaves_out_those_that_would_refuse
     assert sorted(acted) == [(gid, command[0], parameters | {"reason": "why"}, value) for gid in "ab"]
 
 
+def test_a_filter_accepts_no_step_after_a_restore(run: Run, fake: FakeCoordinator, acted: list) -> None:
+    fake.add(transaction("a") | {"type": "workflow", "attention": f"{OTHER_STEP}: step 03, charge"})
+    assert run("accept", "--status", "submitted", "--reason", "why", "--yes", at=fake).status == 0
+    assert [gid for gid, *_ in acted] == ["b"]
+    assert run("accept", "a", "--reason", "why", "--yes", at=fake).status == 0
+
+
 @pytest.mark.parametrize(
     "words",
     [
@@ -726,7 +733,7 @@ def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
     assert_one_line(run("resume", at=fake), 2, "--yes")
     resumed = run("resume", "--yes", at=fake)
     assert (resumed.status, resumed.text) == (0, "the coordinator has resumed; unfinished transactions: 12\n")
-    assert "cannot be known" in resumed.stderr and "tx release" in resumed.stderr
+    assert "tx list --attention" in resumed.stderr and "tx release" not in resumed.stderr
     for typed, is_paused in (("n\n", True), ("yes\n", False)):
         fake.status = cluster_status(is_paused=True)
         terminal = Terminal(monkeypatch, typed)

@@ -19,7 +19,7 @@ from kvstore.snapshots.progress import no_progress
 from quorumlog.initiator import TOKEN_VARIABLE
 from quorumlog_server.archive.survey import Target, survey_for
 from tests.coordinator.bank import audit, ledger
-from tests.process.backups import QUORUMLOG, restore, snapshot
+from tests.process.backups import QUORUMLOG, Follower, restore, snapshot
 from tests.server.archive.archives import hash_of, newest_files, surveyed
 from tests.soak.bank import INITIATORS, Bank, Load, exported
 from tests.soak.bank_service import SQLITE
@@ -35,35 +35,6 @@ pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
 SHORT_LOG = ("--log-bytes-max", "4194304", "--log-segment-bytes", "1048576", "--state-flush-bytes", "1048576")
 VALUES_BEYOND_LOG = 40
-
-
-class Follower:
-    """The process of `quorumlog snapshot follow`."""
-
-    def __init__(self, cluster: LocalCluster, directory: Path, *flags: str) -> None:
-        self.directory, self.log = directory / "archive", directory / "archive.log"
-        self.command = [QUORUMLOG, "snapshot", "follow", str(self.directory), *flags]
-        self._cluster = cluster
-        self.start()
-
-    def start(self) -> None:
-        self.process = self._cluster.spawn(self.command, self.log)
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    async def has(self, revision: int) -> None:
-        async def is_there():
-            assert self.process.poll() is None, self.log.read_text()
-            with suppress(FileNotFoundError):
-                plan = surveyed(self.directory).plan
-                return plan and plan.moment.revision >= revision
-
-        await wait_until(is_there, f"the archive has revision {revision}", poll_s=0.2)
-
-    async def says(self, text: str) -> None:
-        await wait_until(lambda: asyncio.sleep(0, text in self.log.read_text()), f"the archiver says {text}")
 
 
 async def put(client: Client, value: bytes = b"") -> int:

@@ -62,7 +62,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from . import recent_tries
-from ._protocol import fingerprints, payload_digests, redeliveries, starts
+from ._protocol import fingerprints, payload_digests, redeliveries, starts, step_rows
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.identity import Identity, Match
 from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
@@ -195,6 +195,9 @@ class Barrier:
         self._requires_try = False
         self._can_look_up = False
         self._restored_unix_s = 0
+        self._step_label = ""
+        self._list_before_unix_s = 0
+        self._only_lists = False
         self.earlier_digest = ""
         """Internal: the digest of an earlier attempt with other payloads, if its work stands here."""
         self._calls = 0
@@ -237,10 +240,11 @@ class Barrier:
         )
         barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
         barrier._can_look_up = parameter(query, redeliveries.CAN_LOOK_UP_PARAMETER) == "1"
-        restored = parameter(query, redeliveries.RESTORED_PARAMETER) or "0"
-        if not restored.isdecimal() or len(restored) > 12:
-            raise ValueError(f"{redeliveries.RESTORED_PARAMETER} must be a Unix time in seconds")
-        barrier._restored_unix_s = int(restored)
+        barrier._restored_unix_s = _unix_time(query, redeliveries.RESTORED_PARAMETER)
+        if trans_type == "workflow":
+            barrier._step_label = step_rows.check_label(parameter(query, step_rows.STEP_PARAMETER))
+            barrier._list_before_unix_s = _unix_time(query, step_rows.LIST_PARAMETER)
+            barrier._only_lists = parameter(query, step_rows.ONLY_LIST_PARAMETER) == "1"
         return barrier
 
     def call(self, connection: Source, work: Work) -> Any:
@@ -436,7 +440,7 @@ class Barrier:
             if self._op in _COMPENSATES and (not error.refusal.work_stands or self._trans_type == "workflow"):
                 return _Row(self._op)  # its action was refused too
             return self._reused(str(error))
-        if refusal := self._refusal_of_other_attempt(rows):
+        if refusal := self._refusal_of_other_attempt(rows) or await self._list_steps(database):
             return self._reused(refusal)
         if row := self._recorded(rows):
             await self.rewrite(database)
@@ -485,6 +489,30 @@ class Barrier:
         if ("confirm" if self._op == "try" else self._op) in rows:  # no work is left that needs the payload
             return ""
         return reuse_refusal(self._digest, self._op, work_stands=True)
+
+    async def _list_steps(self, database: Database) -> str:
+        """Return a workflow's steps from before a restore, if the call asks for them and there are any."""
+        if not self._list_before_unix_s:
+            return ""
+        prefix = step_rows.generation_prefix(self._branch_id)
+        found = await database.select(
+            "SELECT branch_id, op, reason, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
+            f" WHERE gid = ? AND created_unix_s < ? AND branch_id {'' if prefix else 'NOT'} LIKE ?"
+            " ORDER BY (branch_id LIKE ?) DESC, created_unix_s DESC, branch_id DESC LIMIT ?",
+            *(self._gid, self._list_before_unix_s, f"{prefix or 'g'}%", f"{self._branch_id}%"),
+            step_rows.ROWS_MAX,
+        )
+        undone = {branch_id for branch_id, op, _, _ in found if op == "compensate"}
+        steps = {
+            step_rows.StepRow(
+                "refused" if reason == REFUSED else "undone" if branch_id in undone else "done",
+                *step_rows.label_in(kind),
+                branch_id,
+            )
+            for branch_id, op, reason, kind in found
+            if op == "action" and self._identity.has_same_content(_identity_in(kind))
+        }
+        return step_rows.listing(sorted(steps)) if steps or self._only_lists else ""
 
     async def refusal_after_restore(self, database: Database) -> str:
         """Internal: return why a first call could repeat or undo work from before a restore; "" if not."""
@@ -580,7 +608,7 @@ class Barrier:
         return rows
 
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
-        kind = self._trans_type[: 45 - len(self._hashes)]  # only people read it, so it gives way
+        kind = step_rows.labelled(self._trans_type, self._step_label, room=45 - len(self._hashes))
         created_unix_s = max(int(time.time()), self._restored_unix_s)  # even if this clock is behind
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
@@ -591,7 +619,7 @@ class Barrier:
 
 
 def _identity_in(trans_type: str) -> Identity:
-    """Return the identity in the column `trans_type`, which is `KIND~CANONICAL#FINGERPRINT DIGEST`."""
+    """Return the identity in the column `trans_type`, which is `KIND:STEP~CANONICAL#FINGERPRINT DIGEST`."""
     rest, _, digest = trans_type.partition(" ")
     rest, _, fingerprint_hash = rest.partition("#")
     return Identity(fingerprint_hash, (digest, rest.partition("~")[2]) if digest else None)
@@ -691,6 +719,13 @@ def parameter(query: Mapping[str, Any], name: str) -> str:
     if len(values) > 1:
         raise ValueError(f"the URL has different values for {name}: rename your own parameter")
     return values.pop() if values else ""
+
+
+def _unix_time(query: Mapping[str, Any], name: str) -> int:
+    text = parameter(query, name) or "0"
+    if not text.isdecimal() or len(text) > 12:
+        raise ValueError(f"{name} must be a Unix time in seconds")
+    return int(text)
 
 
 def check_name(what: str, text: str, length_max: int) -> str:

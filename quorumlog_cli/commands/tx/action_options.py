@@ -50,9 +50,9 @@ examples:
 """
 
 RELEASE_HELP: Final = f"""\
-Let workflows go on that are held after a restore from a backup. A restored workflow needs attention if its
-barriers contradict its journal or cannot be asked, and before it is rolled back: it may have got further
-after the backup. Check in your own data what became of it first.
+Let workflows go on that are held after a restore from a backup. A workflow may have got further after the
+backup, so check in your own data what became of it first. If an outbox has sent it again, or its databases
+show that it went on, its steps without a barrier may repeat. A rollback undoes an order that may be complete.
 
 The command lifts the hold that stops a workflow. If none does, it allows a later rollback. It leaves all
 other workflows alone.
@@ -63,7 +63,7 @@ other workflows alone.
 RELEASE_EXAMPLES: Final = """\
 examples:
   quorumlog tx release order-4711 --reason "it was never shipped"
-  quorumlog tx release --attention --reason "checked against the ledger"
+  quorumlog tx release order-4712 order-4713 --dry-run --reason "sent again, and still open"
   quorumlog tx release --type workflow --reason "no worker ran after the backup"
 """
 
@@ -74,7 +74,9 @@ harmless. `tx retry` and `tx release` never accept one.
 
 From then on, no replay compares the steps and calls that the workflow has recorded so far. Finished ones keep
 their results. New steps and undos get the new data, and a child or a message with a new id is a second one.
-The command leaves all other workflows alone.
+
+After a restore, it also lets a workflow run one step, or end, although its databases have other steps that
+its journal lacks. That needs its id: filters leave such a workflow alone, as the command does all others.
 
 {_MANY_HELP}
 """

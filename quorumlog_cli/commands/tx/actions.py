@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Final
 
+from quorumlog._protocol.holds import OTHER_END, OTHER_STEP
 from quorumlog_cli.commands.tx.interventions import Intervening, Intervention, concurrently
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import short
@@ -27,6 +28,13 @@ def _effect(workflow: Json) -> str:
 def _warning(workflow: Json) -> Iterator[str]:
     yield f"Workflow {short(workflow['gid'])}:"
     yield from (f"  {sentence}" for sentence in workflow["effects"])
+
+
+def _unless_restored(workflow: Json) -> Json:
+    """A filter that is meant for a deploy's harmless difference must not get an order charged twice."""
+    if not (workflow["attention"] or "").startswith((OTHER_STEP, OTHER_END)):
+        return workflow
+    return {**workflow, "refusal": "it could repeat or undo work from before a restore. Accept it by its id"}
 
 
 _ACTIONS: Final = {
@@ -55,7 +63,8 @@ class Acting(Intervening):
         return self._client.act(gid, self._what.name, self._parameters | more, self._value)
 
     def _search(self, query: dict[str, str]) -> list[Json]:
-        return self._with_effects(super()._search(query | {"type": "workflow"}))
+        found = self._with_effects(super()._search(query | {"type": "workflow"}))
+        return [*map(_unless_restored, found)] if self._what.name == "accept" else found
 
     def _named(self, gids: Sequence[str]) -> list[Json]:
         return self._with_effects(super()._named(gids))

@@ -189,8 +189,8 @@ all transactions that were unfinished in the backup, even if they have ended sin
 of a cluster that is still running: it would repeat payments, for example. The command asks for
 confirmation.
 
-The messages, events, cancels and points of no return that workflows got after the backup are lost. So a
-restored workflow is checked against its barriers, and is not rolled back until you run `tx release`.
+Workflows have lost what came after the backup. One is held if its databases or an outbox show that it went
+on, and before it is rolled back. `tx list --attention` lists these, and `tx show` says what to do with each.
 """
 
 _RESUME_EXAMPLES = """\

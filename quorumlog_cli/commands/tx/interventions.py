@@ -31,7 +31,7 @@ UNAVAILABLE_MAX: Final = 2 * CONCURRENT_REQUESTS
 
 _PAGE: Final = 1_000
 _IDS_IN_URL: Final = 50
-_FIELDS: Final = ("gid", "type", "status", "irreversible")
+_FIELDS: Final = ("gid", "type", "status", "irreversible", "attention")
 """The fields to keep of each transaction. There may be 100,000 of them."""
 _EXAMPLES: Final = 3
 

@@ -39,7 +39,7 @@ PREPARE = {"gid": "g", "trans_type": "tcc"}
 WITHOUT_REPORT = {
     "/api/dtmsvr/newGid",
     "/api/json-rpc",  # it has its own test
-    *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave", "journals")),
+    *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave", "journals", "last_restore")),
 }
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 
 import pytest
 
 from quorumlog import Barrier, Refused, Response, answer_call
 from quorumlog._protocol.answers import CONFLICT
+from quorumlog._protocol.step_rows import LIST_PARAMETER, STEP_PARAMETER, listed_in
 from tests.library.databases.drivers import Way, ways
 from tests.library.databases.shop import query_of
 
@@ -21,6 +23,21 @@ def test_only_the_same_digest_gets_the_recorded_result(way: Way) -> None:
     assert [call("11111111", 1), call("11111111", 2), call("", 3)] == [1, 1, 1]
     with pytest.raises(Refused, match="used before"):
         call("22222222", 4)
+
+
+@ways(layers="alone", drivers="sqlite3 psycopg pymysql")
+def test_the_steps_of_a_workflow_are_listed(way: Way) -> None:
+    def call(branch_id: str, op: str = "action", **more: str) -> Response:
+        query = {"gid": "listed", "trans_type": "workflow", "branch_id": branch_id, "op": op, **more}
+        return answer_call(way.connect, lambda *_: None, query | {STEP_PARAMETER: "0123abcd:pay"}, b"")
+
+    for branch_id, op in ("01", "action"), ("02", "action"), ("02", "compensate"), ("g1-01", "action"):
+        call(branch_id, op)
+    later = {LIST_PARAMETER: str(int(time.time()) + 60)}
+    for branch_id, expected in ("03", {"01": "done", "02": "undone"}), ("g1-02", {"g1-01": "done"}):
+        rows = listed_in(json.loads(call(branch_id, **later).body)["message"])
+        assert set(rows) == {(state, "0123abcd", "pay", each) for each, state in expected.items()}
+    assert call("03", **{LIST_PARAMETER: "1"}).status == 200
 
 
 @ways("postgres", "mariadb", "mysql", layers="alone", drivers="psycopg pymysql")

@@ -313,4 +313,4 @@ def test_events_are_like_those_that_are_sent() -> None:
     events = {"parcel": Parcel(weight=3)}
     testing.everywhere(receives, events=events, check=lambda outcome: outcome.result == {"weight": 3})
     with pytest.raises(ValueError, match="an event cannot be sent as JSON"):
-        testing.everywhere(receives, events={"parcel": {3}}, check=passes)
+        testing.everywhere(receives, events={"parcel": object()}, check=passes)

@@ -3,102 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from contextlib import closing
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from quorumlog import NeedsAttention, Refused, Run, aiohttp_participant, answer_call, create_table
+from quorumlog import Refused, Run, aiohttp_participant
 from quorumlog._protocol.refusals import WORK_MAY_STAND
-from quorumlog.http import HttpClient, Reply
+from quorumlog.http import HttpClient
 from quorumlog.io import LoopIo
 from tests.library.workflows.clients import connected
 from tests.library.workflows.operators import act, refusal, request
-from tests.library.workflows.world import Process, World, outcome, run_for, running, virtually
+from tests.library.workflows.restored_shop import (
+    Shop,
+    approve,
+    assert_held,
+    cancel,
+    restore_after,
+    shop_fixture,  # noqa: F401
+    with_barriers,
+)
+from tests.library.workflows.world import World, outcome, run_for, running, virtually
 from tests.support.ports import free_port
 
 
-class Shop:
-    """A database that is not restored with the cluster, and a participant in front of it."""
-
-    def __init__(self, path, how: str) -> None:
-        self._path, self.how = path, how
-        self.ledger: list[str] = []
-        self.is_down = False
-        create_table(self.connect)
-
-    def connect(self) -> sqlite3.Connection:
-        if self.is_down:
-            raise ConnectionError
-        connection = sqlite3.connect(self._path)
-        connection.execute("PRAGMA synchronous = OFF")
-        return connection
-
-    def do(self, _, what: str) -> None:
-        self.ledger.append(what)
-
-    def undo(self, _, what: str) -> None:
-        self.ledger.append(f"undo {what}")
-
-    async def answer(self, url: str, params, payload: str, timeout_s: float) -> Reply:
-        work = getattr(self, url.rpartition("/")[2])
-        if self.how == "post without a barrier":
-            work(None, payload.strip('"'))
-            return Reply(200, "")
-        return Reply(*answer_call(self.connect, work, params, payload.encode())[:2], has_barrier=True)
-
-    def book(self, run: Run, what: str):
-        if self.how == "transaction":
-            return run.transaction(self.connect, self.do, what, undo=self.undo)
-        return run.post("http://shop/do", what, undo="http://shop/undo")
-
-    async def checkout(self, run: Run) -> None:
-        await self.book(run, "charge")
-        try:
-            await run.receive("approval", timeout_s=10)
-        except TimeoutError:
-            raise Refused("not approved") from None
-        await run.point_of_no_return()
-        await self.book(run, "ship")
-
-
-@pytest.fixture
-def shop(request, tmp_path, monkeypatch) -> Shop:
-    shop = Shop(tmp_path / "shop.db", getattr(request, "param", "transaction"))
-    monkeypatch.setattr(Process, "_call_service", staticmethod(shop.answer))
-    return shop
-
-
-with_barriers = pytest.mark.parametrize("shop", ["transaction", "post"], indirect=True)
-
-
-async def approve(world: World) -> None:
-    await act(world, "send?message=approval")
-
-
-async def cancel(world: World) -> None:
-    await world.cancel("1")
-
-
-async def restore_after(event, world: World, function) -> None:
-    """Take a backup while the workflow waits, let it end after an event, and restore the backup."""
-    await run_for(1, world, function)
-    backup = world.backup()
-    if event:
-        await event(world)
-        await outcome(world, function)
-    await world.restore(backup)
-
-
-async def assert_held(world: World, function, reason: str) -> None:
-    with pytest.raises(NeedsAttention, match=reason):
-        await outcome(world, function)
-    assert reason in await world.attention("1")
-
-
-async def test_a_participant_announces_its_barrier(shop: Shop) -> None:
+async def test_a_participant_announces_its_barrier(tmp_path) -> None:
+    shop = Shop(tmp_path / "shop.db", "post")
     app, client = web.Application(), HttpClient(LoopIo())
     app.router.add_post("/do", aiohttp_participant(shop.connect)(shop.do))
     query = "gid=1&trans_type=workflow&branch_id=01&op=action"
@@ -121,10 +52,11 @@ async def test_a_workflow_whose_steps_stand_goes_on_and_repeats_nothing(world: W
 @virtually
 async def test_a_shipped_order_is_not_refunded_and_can_get_its_message_again(world: World, shop) -> None:
     await restore_after(approve, world, shop.checkout)
-    await assert_held(world, shop.checkout, "its rollback is held")
+    await assert_held(world, shop.checkout, "its rollback would not undo them")
     await world.restart()
     await world.coordinator.retry("1", "ada")
-    await assert_held(world, shop.checkout, "its rollback is held")
+    await assert_held(world, shop.checkout, "its rollback would not undo them")
+    assert "steps that its journal lacks" in await refusal(world, "release?")
     await approve(world)
     await act(world, "rerun?step=approval")
     assert await outcome(world, shop.checkout) is None
@@ -136,10 +68,8 @@ async def test_a_shipped_order_is_not_refunded_and_can_get_its_message_again(wor
 async def test_a_refunded_order_is_not_shipped_or_refunded_again(world: World, shop: Shop) -> None:
     await restore_after(cancel, world, shop.checkout)
     await approve(world)
-    await assert_held(world, shop.checkout, "was undone after the backup")
+    await assert_held(world, shop.checkout, "was undone after the backup. Run `quorumlog tx rollback 1")
     await cancel(world)
-    await assert_held(world, shop.checkout, "its rollback is held")
-    await act(world, "release?")
     assert await outcome(world, shop.checkout) == f"rolled back: cancelled; {WORK_MAY_STAND}"
     assert shop.ledger == ["charge", "undo charge"]
 

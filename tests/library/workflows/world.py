@@ -117,10 +117,10 @@ class World:
         self._connect()
 
     async def request(self, route: str, body: str) -> Reply:
-        path = f"/v1/workflows/{route}"
+        path, _, query = f"/v1/workflows/{route}".partition("?")
         if len(body.encode()) > BODY_BYTES_MAX:
             return Reply(413, '{"error": "the request is too large"}')
-        request = Request("POST", path, body=body.encode())
+        request = Request("POST", path, query, body=body.encode())
         try:
             response = await self._handlers[path](request)
         except CoordinatorError as error:
@@ -133,7 +133,7 @@ class World:
     async def restore(self, backup: dict) -> None:
         self.node.is_cut_off = True
         await self.node.stop()
-        self.cluster = coordinator_world.World(cluster="restored")
+        self.cluster = coordinator_world.World(cluster=f"{self.cluster.cluster}, restored")
         self.cluster.disk.items = dict(backup)
         self.cluster.disk.revision = max(item.revision for item in backup.values())
         await self.start()

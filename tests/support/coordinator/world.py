@@ -68,8 +68,8 @@ class Node(cluster.Node):
         coordinator, world = self.coordinator, self.world
         format_of, start_packing = coordinator._format, coordinator._start_packing
 
-        def unpacked_format(restored_unix_s: int = 0) -> bytes:
-            record = Format.decode(format_of(restored_unix_s))
+        def unpacked_format(*restore) -> bytes:
+            record = Format.decode(format_of(*restore))
             return record._replace(
                 is_packed=record.is_packed and (world.may_pack or coordinator.kv.packs)
             ).encode()

@@ -199,6 +199,7 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
         is_compensated=fields.flag("rewound"),
         awaited=_read_awaited(fields) if "awaited" in names else None,
         is_checked="checked" in names and fields.flag("checked"),
+        has_lost_steps="lost_steps" in names and fields.flag("lost_steps"),
         may_be_committed="may_be_committed" not in names or fields.flag("may_be_committed"),
     )
     return request, progress, errors

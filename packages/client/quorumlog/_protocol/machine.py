@@ -146,6 +146,8 @@ class Append(NamedTuple):
     """Replaces `Run.awaited`."""
     is_checked: bool = False
     """After a restore: the barriers agree with the journal."""
+    has_lost_steps: bool = False
+    """After a restore: they have steps that the journal lacks."""
     may_be_committed: bool = True
     """With the status `failed`: whether work may stand that the journal does not show (`effects.py`)."""
 
@@ -344,6 +346,8 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
         run = run._replace(awaited=request.awaited)
     if request.is_checked:
         run = run.without_hold(BARRIERS)
+    elif request.has_lost_steps:
+        run = run.with_holds(BARRIERS)
     for timer in request.dropped_timers:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING

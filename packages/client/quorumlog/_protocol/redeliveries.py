@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
+from .step_rows import LIST_PARAMETER, ONLY_LIST_PARAMETER, STEP_PARAMETER
+
 ACTION_DONE: Final = "action_done"
 """The query parameter with which a caller says that a step's action has succeeded, and must not run now."""
 LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
@@ -25,7 +27,10 @@ RESTORED_PARAMETER: Final = "quorumlog_restored"
 RESTORED_FIELD: Final = "restored_unix_s"
 """When the cluster was resumed after a restore."""
 HEADER: Final = "x-quorumlog-redelivery"
-HEADER_PARAMETERS: Final[tuple[str, ...]] = (CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER)
+HEADER_PARAMETERS: Final[tuple[str, ...]] = (
+    *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER),
+    *(STEP_PARAMETER, LIST_PARAMETER, ONLY_LIST_PARAMETER),
+)
 """A signed call has these in `HEADER`. In its query they would change the `webhook-id` of a redelivery, and a
 receiver that deduplicates by it would do the work twice. They need no signature: they cannot
 make work run."""

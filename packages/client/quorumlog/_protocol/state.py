@@ -100,5 +100,8 @@ class Run(NamedTuple):
     is_irreversible: bool = False
     """Whether it is past its point of no return."""
 
+    def with_holds(self, *holds: str) -> Run:
+        return self._replace(holds=tuple(dict.fromkeys((*self.holds, *holds))))
+
     def without_hold(self, hold: str) -> Run:
         return self._replace(holds=tuple(each for each in self.holds if each != hold))

@@ -23,6 +23,7 @@ from ..outbox import Relay
 from ..transactions import Saga
 from ..values import split_stored, to_json
 from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
+from ..workflows.calls.requests import encode_event
 from .applications import AsgiApplication
 from .borrowed_loop import loop_of_test
 from .faults import Event, Fault
@@ -103,7 +104,7 @@ def set_up(
         workflow,
         start or cast(Workflow[..., Any], workflow)._call(GID, arguments, {}),
         found,
-        {name: to_json(value, "an event", Any) for name, value in (events or {}).items()},
+        {name: encode_event(value) for name, value in (events or {}).items()},
         [(name, to_json(each, "a message")) for name, sent in (messages or {}).items() for each in sent],
         [each._flows if isinstance(each, SyncWorkflows) else each for each in workers],
         rounds,

@@ -6,27 +6,49 @@ relay's.
 
 from __future__ import annotations
 
-from typing import Final
+import asyncio
+import time
+from contextlib import suppress
+from typing import Final, NamedTuple
 
+from ..._protocol import resending
 from ..._protocol.starts import WITH_FINGERPRINT
 from ...errors import TransactionError
 from ...initiator import nodes_at
 from ...io import LoopIo
 from ...nodes import content_of, message_of
 from ...tls import TlsFiles
-from ..results import SUCCESS, AttemptResult, failed
+from ..results import SUCCESS, AttemptResult, deferred, failed
 from ..table import Message
 from .interface import Transport
 
-START_URL: Final = "workflow://start"
-START_WITH_FINGERPRINT_URL: Final = f"workflow://{WITH_FINGERPRINT}"
-MESSAGE_URL: Final = "workflow://message"
+SCHEME: Final = "workflow://"
+START_URL: Final = f"{SCHEME}start"
+START_WITH_FINGERPRINT_URL: Final = f"{SCHEME}{WITH_FINGERPRINT}"
+MESSAGE_URL: Final = f"{SCHEME}message"
 
 _PATHS: Final = {
-    START_URL: "/v1/workflows/start",
-    START_WITH_FINGERPRINT_URL: f"/v1/workflows/{WITH_FINGERPRINT}",
-    MESSAGE_URL: "/v1/workflows/message",
+    START_URL: ("/v1/workflows/start", resending.RESEND_START_PATH),
+    START_WITH_FINGERPRINT_URL: (f"/v1/workflows/{WITH_FINGERPRINT}", resending.RESEND_START_PATH),
+    MESSAGE_URL: ("/v1/workflows/message", resending.RESEND_MESSAGE_PATH),
 }
+"""Where a request goes at first, and after a restore."""
+_RESENT: Final = "/resent/"
+
+
+class Restore(NamedTuple):
+    """The last restore of the cluster, with times by this process's clock."""
+
+    id: int
+    """0 if there was none."""
+    resumed_s: float
+    lost_since_s: float
+    """Nothing that was delivered earlier is lost; 0 if the backup shows no such time."""
+
+
+def resent_url(url: str, restore: Restore) -> str:
+    """Return the URL of a row that is sent again. A relay that knows of no holds rejects it."""
+    return f"{url.partition(_RESENT)[0]}{_RESENT}{restore.id}"
 
 
 class WorkflowRequests(Transport):
@@ -34,20 +56,45 @@ class WorkflowRequests(Transport):
 
     def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
         self._nodes = nodes_at(LoopIo(), urls, token, timeout_s, tls)
+        self.known_restore = 0
+        """The id of the restore whose losses are reopened (`relay/resender.py`)."""
+        self._has_new_restore = asyncio.Event()
 
     async def close(self) -> None:
         await self._nodes.close()
 
     async def deliver(self, message: Message) -> AttemptResult:
         """Send the request, which is idempotent. It is delivered once it is stored as the ack policy asks."""
-        if message.url not in _PATHS:
+        url, is_resent, _ = message.url.partition(_RESENT)
+        if url not in _PATHS:
             return failed(f"{message.url}: this relay does not know the request. Upgrade it")
+        path = f"{_PATHS[url][bool(is_resent)]}?{resending.RESTORED_PARAMETER}={self.known_restore}"
         try:
-            reply = await self._nodes.post_native(_PATHS[message.url], message.payload, trace=message.trace)
+            reply = await self._nodes.post_native(path, message.payload, trace=message.trace)
         except TransactionError as error:
             return failed(f"{message.url}: {error}")
+        if reply.status == 409 and message_of(reply) == resending.UNKNOWN_RESTORE:
+            self._has_new_restore.set()
+            return deferred("")
         if reply.status != 200:
             return failed(f"{message.url}: HTTP {reply.status}: {message_of(reply)}")
         if not isinstance(content_of(reply), dict):
             return failed(f"{message.url}: the response does not come from a coordinator")
         return SUCCESS
+
+    async def last_restore(self) -> Restore:
+        """Raises TransactionError if the coordinator does not answer, and ConnectionError if it refuses."""
+        self._has_new_restore.clear()
+        reply = await self._nodes.post_native(resending.RESTORE_PATH, "{}")
+        if reply.status != 200:
+            raise ConnectionError(f"HTTP {reply.status}: {message_of(reply)}")
+        fields = content_of(reply)
+        restored, since = fields["restored_unix_s"], fields["lost_since_unix_s"]
+        ahead_s = time.time() - fields["now_unix_s"]
+        return Restore(restored, restored + ahead_s, since and since + ahead_s)
+
+    async def wait_for_restore(self, timeout_s: float) -> None:
+        """Wait until a delivery meets a restore that is not known, or the time is over."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._has_new_restore.wait()

@@ -195,6 +195,9 @@ class Consumer(Relay):
 
     # --- delivering -----------------------------------------------------------------------------------------
 
+    async def _resend_after_restores(self, delivery: Delivery, thread: DaemonThread) -> None:
+        """That is left to the relays."""
+
     async def _poll(self, poller: Poller, thread: DaemonThread, *, claims: bool) -> list[Message]:
         new_ids = list(self._new_ids)
         self._new_ids.clear()

@@ -11,6 +11,7 @@ from ...databases.base import Result
 from ...tracing import resume_trace
 from ..brokers import Brokers
 from ..brokers.interface import Transport
+from ..brokers.workflows import WorkflowRequests
 from ..names import UNREADABLE_URL
 from ..results import AttemptResult, failed
 from ..table import Message
@@ -29,6 +30,21 @@ class Delivery:
         self._brokers = brokers
         self._credentials = credentials
         self._transports: dict[str, Transport] = {}
+        self.calls_workflows = asyncio.Event()
+        """Set once it has the transport for `workflow://`."""
+
+    def workflow_requests(self) -> WorkflowRequests:
+        transport = self._transport("workflow")
+        assert isinstance(transport, WorkflowRequests)
+        return transport
+
+    def _transport(self, scheme: str) -> Transport:
+        if scheme not in self._transports:
+            broker = self._brokers.transport(scheme, self._timeout_s)
+            self._transports[scheme] = broker or Calls(self._timeout_s, self._credentials)
+            if isinstance(broker, WorkflowRequests):
+                self.calls_workflows.set()
+        return self._transports[scheme]
 
     async def close(self) -> None:
         closing = (_isolated(each.close(), GRACE_S) for each in self._transports.values())
@@ -42,12 +58,8 @@ class Delivery:
         if message.url == UNREADABLE_URL:  # it is due only after an operator's `retry`
             return [failed(message.metadata.problem, was_sent=False)]
         try:
-            scheme = message.url.partition("://")[0]
-            if scheme not in self._transports:
-                broker = self._brokers.transport(scheme, self._timeout_s)
-                self._transports[scheme] = broker or Calls(self._timeout_s, self._credentials)
             resume_trace(message.trace)
-            attempt = self._transports[scheme].deliver_in_order(message)
+            attempt = self._transport(message.url.partition("://")[0]).deliver_in_order(message)
             return await _isolated(attempt, self._timeout_s + GRACE_S)
         except Exception as error:
             return [failed(f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}")]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import time
 from collections.abc import Collection, Hashable, Mapping
@@ -14,6 +15,7 @@ from typing import Any, Final, Self, TypeAlias
 from ..._protocol.signing import Secrets
 from ...cancellation import shielded
 from ...databases import Source, check_source
+from ...initiator import URLS_VARIABLE
 from ...io import DaemonThread
 from ...loops import start_loop
 from ...prefix_headers import Headers
@@ -27,6 +29,7 @@ from .credentials import Credentials
 from .delivery import Delivery
 from .leases import BACKOFF_S_MAX, next_state
 from .poller import Poller
+from .resender import Resender
 from .scanner import Receiver
 
 STOP_MARGIN_S: Final = 5.0
@@ -186,6 +189,7 @@ class Relay:
         thread = DaemonThread("outbox database")
         stopping = asyncio.create_task(stopped.wait())
         working = asyncio.create_task(self._work(delivery, thread, stopping))
+        resending = asyncio.create_task(self._resend_after_restores(delivery, thread))
         try:
             await asyncio.wait([stopping, working], return_when=asyncio.FIRST_COMPLETED)
             await asyncio.wait([working], timeout=self._timeout_s + STOP_MARGIN_S)
@@ -197,6 +201,7 @@ class Relay:
             self._polled_at = None
             stopping.cancel()
             working.cancel()
+            resending.cancel()
             thread.shutdown()
             await delivery.close()
 
@@ -230,7 +235,12 @@ class Relay:
             for task in running:
                 task.cancel()
 
-    # A consumer overrides these four.
+    # A consumer overrides these five.
+
+    async def _resend_after_restores(self, delivery: Delivery, thread: DaemonThread) -> None:
+        use = partial(use_database, self._connect, thread=thread)
+        is_configured = bool(self._brokers.coordinator or os.environ.get(URLS_VARIABLE))
+        await Resender(use, delivery, self._keep_s).run(has_coordinator=is_configured)
 
     async def _poll(self, poller: Poller, thread: DaemonThread, *, claims: bool) -> list[Message]:
         """Record the results of attempts, and return newly claimed messages."""

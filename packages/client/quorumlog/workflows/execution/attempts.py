@@ -222,7 +222,7 @@ class Attempts:
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self.execution.redelivery.attempt(
-                    self.operation, self._call, is_undo=self.is_undo
+                    self.operation, self._call_unless_lost, is_undo=self.is_undo
                 )
         except (Refused, RolledBack) as error:
             if self.is_undo:
@@ -276,6 +276,9 @@ class Attempts:
             "quorumlog.step.attempt": number,
         }
         return span(f"{'undo' if self.is_undo else entry.type} {redact(self._name)}", attributes)
+
+    def _call_unless_lost(self) -> Awaitable[Any]:
+        return self.execution.lost_steps.attempt(self.operation, self._call, is_undo=self.is_undo)
 
     def _call(self) -> Awaitable[Any]:
         attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))

@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from weakref import proxy
 
 from ..._protocol.entries import Entry
-from ..._protocol.holds import UNCHECKED
+from ..._protocol.holds import HOLD, RESENT, UNCHECKED
 from ..._protocol.limits import AWAITED_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.state import BARRIERS
@@ -40,7 +40,7 @@ from ..serialization.refusals import describe_bug, reason_to_roll_back, text_of
 from ..signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
 from .attempts import Attempts, uncancelled
 from .failures import failure_entry
-from .restores import check_barriers, check_rollback
+from .restores import check_barriers, check_rollback, held_as_resent
 from .rollback import CancelChild, Rollback
 from .state import STALL_S, Environment, ExecutionState, Rewind
 
@@ -120,6 +120,7 @@ class Execution(ExecutionState):
         """Read the journal. Raises Gone."""
         legacy, recorded = await self.journal.open()
         self.redelivery.receive(recorded)
+        self.lost_steps.receive(recorded)
         recorded = recorded and self.unusable_results.open(self.actions.open(recorded))
         if recorded:
             self.children.receive(recorded)
@@ -135,7 +136,7 @@ class Execution(ExecutionState):
         arguments = self.claimed.get("arguments", "[[], {}]")
         self.comparison = Comparison(self.gid, arguments, recorded, self.replay)
         self.legacy, self._is_open = legacy, True
-        self.replay.is_paused = self.is_leaving or BARRIERS in self.holds
+        self.replay.is_paused = self.is_leaving or BARRIERS in self.holds or RESENT in self.holds
         self.progressed()
 
     async def run(
@@ -187,15 +188,18 @@ class Execution(ExecutionState):
         if BARRIERS in self.holds:
             check.result()
             self.holds.remove(BARRIERS)
-            self.journal.report_checked()
+            self.journal.report_checked(has_lost_steps=self.lost_steps.are_known)
+        if RESENT in self.holds and not self.replay.has_rollback:
+            raise held_as_resent(self)
         self.health.flag(UNCHECKED, "")
+        self.lost_steps.report()
         self.replay.is_paused = self.is_leaving or self.has_ended
         self.replay.schedule()
 
     async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
         """Wait for the function or for a cancel, and end the workflow. Raises Gone once that is stored."""
         replay = self.replay
-        if BARRIERS in self.holds:
+        if BARRIERS in self.holds or RESENT in self.holds:
             await self._check_barriers()
         await self.until(lambda: task.done() or replay.rollback is not None)
         await self._begin_unawaited_steps(task)
@@ -214,6 +218,7 @@ class Execution(ExecutionState):
         else:
             result = self.encode(task.result(), "the result of the workflow", returns)
             self.comparison.check_output(result, "its result")
+            self.lost_steps.check_end()
             await self._end_steps_under_lock()
             self.journal.set_status("succeed", result)
             await self.until(lambda: replay.rollback is not None)  # raises Gone once it has ended
@@ -246,6 +251,7 @@ class Execution(ExecutionState):
         if self.redelivery.earlier_digest:  # the new journal would not say so
             raise self.redelivery.held("it cannot continue as new")
         self.comparison.check_output(request.arguments, "continue_as_new")
+        self.lost_steps.check_end()
         replay = self.replay
         self._drain()  # the losers of a race
         await self._end_steps_under_lock()
@@ -508,11 +514,13 @@ class Execution(ExecutionState):
 
     def retry_now(self) -> None:
         self.health.reset()
+        self.lost_steps.report()
         for attempts in self.running.values():
             attempts.retry_now()
 
     def receive(self, entries: Sequence[Entry]) -> None:
         self.children.receive(entries)
+        self.lost_steps.receive(entries)
         if any(entry.kind in _CLEARING_KINDS for entry in entries):
             self.health.note_cleared()
             self._receive_actions(entries)
@@ -534,6 +542,10 @@ class Execution(ExecutionState):
                 self._begin_rewind()
             elif entry.kind == "complete" and entry.id in self.running:
                 self._complete(self.running[entry.id])
+            elif (entry.kind, entry.type) == ("retry", HOLD):
+                self.holds.add(RESENT)
+                if BARRIERS not in self.holds:  # otherwise it halts after that check
+                    self.halt(held_as_resent(self))
             elif entry.kind == "retry":  # that of `tx release` names a hold
                 self.holds.discard(entry.type)
 
@@ -565,6 +577,7 @@ class Execution(ExecutionState):
             self.replay.give_up(operation)
         if not (self.is_over or self.is_leaving):
             self.health.flag(operation.id, "")
+            self.lost_steps.report()
         self.progressed()
 
     # --- waiting --------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from ..._protocol.holds import WENT_ON
 from ..journal.journal import Journal
 
 SETTLE_S: Final = 0.05
@@ -27,7 +28,8 @@ class Health:
 
     @property
     def is_flagged(self) -> bool:
-        return bool(self._reasons)
+        """Whether it has a reason that needs this execution. That of lost steps outlasts a suspension."""
+        return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:
         """Set the reason that belongs to a cause, such as a step's id. "" clears it."""

@@ -55,6 +55,10 @@ class OperatorActions:
         """Return how many runs of a step were made void."""
         return len(self._earlier_runs.get(step_id, ()))
 
+    def earlier_runs(self, step_id: str) -> Sequence[Entry]:
+        """Return the last entry of each of those runs."""
+        return self._earlier_runs.get(step_id, ())
+
     def branch_id(self, step: Entry) -> str:
         """Return the id by which a barrier knows this run of a step.
 

@@ -21,8 +21,8 @@ from ..replay.scopes import Operation
 from ..signals import Held
 from .operator_actions import held_rollback
 
-_WITH_BARRIER: Final = ("transaction", "post")
-_WITHOUT_BARRIER: Final = ("step", "start", "run", "send")
+WITH_BARRIER: Final = ("transaction", "post")
+WITHOUT_BARRIER: Final = ("step", "start", "run", "send")
 """The types of steps and calls that may have an effect, and cannot be looked up."""
 
 
@@ -58,14 +58,14 @@ class Redelivery:
     async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
         """Make one attempt of a step or its compensation, unless that would mix two uses. Raises Held."""
         earlier = self.earlier_digest
-        if earlier and step.entry.type in _WITHOUT_BARRIER:
+        if earlier and step.entry.type in WITHOUT_BARRIER:
             raise self.held(f"{_named(step)} has no barrier to ask, and was not executed")
         if earlier and not is_undo:
             step.entry = step.entry._replace(earlier_digest=earlier)
         try:
             result = await call()
         except Refused as error:
-            if step.entry.type not in _WITH_BARRIER:
+            if step.entry.type not in WITH_BARRIER:
                 raise
             refusal, digest = Refusal.parse(str(error)), self._claimed.get(payload_digests.FIELD, "")
             if is_undo and refusal.is_before_restore:

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container
+from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from itertools import count
 from typing import Final, Literal, TypeAlias
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
-from ..._protocol.holds import CONTRADICTED, UNCHECKED
+from ..._protocol.hints import tx_command
+from ..._protocol.holds import CONTRADICTED, RESENT, UNCHECKED, resent_reason
 from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
 from ..._protocol.state import ROLLBACK
@@ -28,6 +31,7 @@ from .state import ExecutionState
 _State: TypeAlias = Literal["done", "undone", "missing"]
 
 LOOKUP_TIMEOUT_S: Final = 30.0
+FIRST_STEP_S: Final = 5.0
 _FINDINGS: Final = {
     "done": "was undone, but its database has lost that",
     "undone": "was undone after the backup",
@@ -36,21 +40,35 @@ _FINDINGS: Final = {
 
 
 async def check_barriers(execution: ExecutionState, undone: Container[str]) -> None:
-    """Ask the barrier of each recorded step that has succeeded. This has no effect. Raises Held."""
+    """Ask the barrier of each recorded step that has succeeded, and learn which other steps it has.
+
+    This has no effect. Raises Held.
+    """
     replay, unchecked = execution.replay, None
+    if (
+        RESENT in execution.holds
+    ):  # its first step may name a database, and a blocking function takes a moment
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_STEP_S):
+                await execution.until(lambda: bool(replay.operations) or not execution.tasks)
     for operation in [*replay.operations.values()]:
         step = operation.twin or replay.outcomes.get(operation.id, (0, operation.entry))[1]
-        look_up = operation.work.look_up if operation.work else None
-        if look_up is None or step.kind != "done" or (step.id, "action") in execution.actions.completions:
+        if not (operation.work and operation.work.look_up):
             continue
+        is_done = step.kind == "done" and (step.id, "action") not in execution.actions.completions
         if step.type == "post" and not step.has_barrier:  # asking it could repeat the effect
-            unchecked = unchecked or (step if step.undo else None)
+            unchecked = unchecked or (step if is_done and step.undo else None)
             continue
+        look_up = partial(execution.lost_steps.look_up, operation, operation.work.look_up)
         state = await start_task(_ask(execution, step, look_up), (operation.context or Context()).copy())
+        if not is_done:
+            continue
         if step.id in undone:
             is_wrong = state == "done" and (step.id, "compensate") not in execution.actions.completions
         else:
             is_wrong = state == "missing" or (state == "undone" and not replay.has_rollback)
+            if state == "undone":  # so the original cluster was rolling it back too
+                execution.holds.discard(ROLLBACK)
         if is_wrong:
             raise _contradiction(execution, step, state)
     if unchecked and not replay.has_rollback:
@@ -68,6 +86,7 @@ def check_refusal(execution: ExecutionState, step: Entry, refusal: Refusal) -> N
 
 def check_rollback(execution: ExecutionState, reason: str) -> None:
     """Raise Held if a rollback needs an operator's consent."""
+    execution.lost_steps.check_rollback()
     if ROLLBACK in execution.holds:
         raise held_rollback(execution.gid, f"The reason for the rollback: {reason}")
 
@@ -82,7 +101,7 @@ async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awa
         except Exception as error:
             if isinstance(error, Refused):
                 refusal = Refusal.parse(str(error))
-                if refusal.is_compensated or refusal.has_no_record:
+                if refusal.is_compensated or refusal.has_no_record or step.kind != "done":
                     return "undone" if refusal.is_compensated else "missing"
             if failures >= execution.attempts_max:
                 execution.health.flag(
@@ -94,10 +113,16 @@ async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awa
     return "done"
 
 
+def held_as_resent(execution: ExecutionState) -> Held:
+    return Held(resent_reason(execution.gid, execution.lost_steps.describe()))
+
+
 def _contradiction(execution: ExecutionState, step: Entry, state: _State) -> Held:
+    """A rollback would run the undo of a step that its database lacks, and skip one that it has lost."""
+    end = tx_command("rollback" if state == "undone" else "stop", execution.gid, options="--reason TEXT")
     return Held(
-        f"{CONTRADICTED}: {_named(step)}, {_FINDINGS[state]}. Roll the workflow back or stop it, or correct"
-        f" the data and run `{release_command(execution.gid)}`"
+        f"{CONTRADICTED}: {_named(step)}, {_FINDINGS[state]}.{execution.lost_steps.describe()} Run `{end}`."
+        f" Or correct the data, and run `{release_command(execution.gid)}`"
     )
 
 

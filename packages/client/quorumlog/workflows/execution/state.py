@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 from weakref import proxy
 
-from ..._protocol import payload_digests
+from ..._protocol import payload_digests, step_rows
 from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact
 from ...http import Reply
@@ -26,6 +26,7 @@ from ..replay.scopes import Lock, Operation
 from ..signals import Gone, Halted
 from .children import Children
 from .health import Health
+from .lost_steps import LostSteps
 from .operator_actions import OperatorActions
 from .redeliveries import Redelivery
 
@@ -95,6 +96,7 @@ class ExecutionState:
         self.health = Health(self.journal, claimed["attention"], claimed["expiries"])
         self.actions = OperatorActions()
         self.redelivery = Redelivery(gid, claimed)
+        self.lost_steps = LostSteps(proxy(self), claimed.get(step_rows.LIST_FIELD, 0))
         self.holds: set[str] = {*claimed.get("holds", ())}
         """What it must wait for after a restore from a backup."""
         self.cluster: Cluster = None

@@ -145,9 +145,9 @@ class Journal:
     def report_healthy(self) -> None:
         self._send(healthy=True)
 
-    def report_checked(self) -> None:
-        """Say that the barriers agree with a journal that was restored from a backup."""
-        self._send(checked=True)
+    def report_checked(self, *, has_lost_steps: bool) -> None:
+        """Say whether the barriers have steps that a restore has taken from the journal, or agree with it."""
+        self._send(checked=not has_lost_steps, lost_steps=has_lost_steps)
 
     def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
         """The coordinator ignores a success after a cancel. Then `ended` stays None."""

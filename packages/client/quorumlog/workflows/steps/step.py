@@ -71,6 +71,7 @@ class Step(NamedTuple):
         execution = self.execution
         params = {"gid": execution.gid, "trans_type": KIND, "branch_id": execution.branch_id(entry), "op": op}
         params |= {ACTION_DONE: "1"} if action_done else {}
+        params |= execution.lost_steps.parameters(entry)
         return params | execution.redelivery.parameters(execution.replay.operations.get(self.id), op)
 
     def _of_code(

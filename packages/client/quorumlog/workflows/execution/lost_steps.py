@@ -1,0 +1,292 @@
+"""The *lost steps* of a workflow: its databases have them, but a restore has taken them from its journal.
+
+Each call to a barrier first asks it for the workflow's rows from before the restore
+(`_protocol/step_rows.py`). While a lost step is known, the workflow needs attention, and this happens:
+
+    the function                        then                            unless an operator has run
+    ----------------------------------  ------------------------------  --------------------------
+    comes to a lost step                it gets the recorded outcome
+    comes to a step without a barrier   it is held                      `tx release`, once
+    comes to any other step             it is held                      `tx accept`, for that step
+    ends, or is to be rolled back       it is held                      `tx accept`
+
+`tx done` says that the step at which it is held is one of the lost ones.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final, Protocol
+
+from ..._protocol import holds, step_rows
+from ..._protocol.entries import OUTCOME_KINDS, Entry
+from ..._protocol.hints import tx_command
+from ..._protocol.redaction import redact
+from ..._protocol.state import ROLLBACK
+from ..._protocol.step_rows import StepRow
+from ...errors import Refused
+from ..journal.journal import Journal
+from ..replay.identity import step_name
+from ..replay.replay import Replay
+from ..replay.scopes import Operation
+from ..signals import Held
+from .health import Health
+from .operator_actions import OperatorActions, release_command
+from .redeliveries import WITH_BARRIER, WITHOUT_BARRIER
+
+NAMED_MAX: Final = 12
+"""How many lost steps a reason for attention names. It counts the others."""
+
+_RUN_SUFFIX: Final = re.compile(r"(?:-r(\d+))?(?:=[0-9a-f]+)?$")
+"""What a branch id has behind the id of its step: after a rerun, and if another step has that position."""
+
+
+class _Execution(Protocol):
+    gid: str
+    replay: Replay
+    journal: Journal
+    health: Health
+    actions: OperatorActions
+
+    @property
+    def is_over(self) -> bool: ...
+
+
+class LostSteps:
+    """What one execution has learned of the barrier rows of its workflow."""
+
+    def __init__(self, execution: _Execution, before_unix_s: int) -> None:
+        """`before_unix_s` is 0 unless a restore may have lost steps of the workflow."""
+        self._execution = execution
+        self._before_unix_s = before_unix_s
+        self._rows: dict[tuple[str, str], StepRow] = {}
+        """All that were listed, by their branch ids and tags."""
+        self._listing: dict[str, dict[str, str]] = {}
+        """The parameters of the steps whose current call asks for a list."""
+        self._branch_ids: dict[str, str] = {}
+        self._is_reported = False
+        self._begun: set[str] = set()
+        self._ended: set[str] = set()
+        self._accepted: set[str] = set()
+        """The steps that had begun when an operator accepted a step."""
+        self._may_repeat = self._may_end = False
+
+    def receive(self, entries: Iterable[Entry]) -> None:
+        """Note what operators have allowed."""
+        for entry in entries if self._before_unix_s else ():
+            if entry.kind in ("begun", "call"):
+                self._begun.add(entry.id)
+            elif entry.kind in OUTCOME_KINDS:
+                self._ended.add(entry.id)
+            elif entry.kind == "retry":
+                self._accepted |= self._begun if entry.type == holds.ACCEPT_STEP else set()
+                self._may_repeat |= entry.type == holds.RESENT
+                self._may_end |= (entry.type, entry.name) == (ROLLBACK, holds.ACCEPT_END)
+
+    # --- calls ----------------------------------------------------------------------------------------------
+
+    def parameters(self, entry: Entry) -> dict[str, str]:
+        """Return the query parameters that this adds to a step's call, or replaces in it."""
+        step = self._execution.replay.operations.get(entry.id)
+        parameters = {step_rows.STEP_PARAMETER: self._label((step.twin or step.entry) if step else entry)}
+        if entry.id in self._branch_ids:
+            parameters["branch_id"] = self._branch_ids[entry.id]
+        return parameters | self._listing.get(entry.id, {})
+
+    async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
+        """Make one attempt of a step or its compensation, unless that could repeat an effect. Raises Held."""
+        if not self._before_unix_s:
+            return await call()
+        if step.entry.type in WITH_BARRIER:
+            return await self._ask(step, call, is_undo=is_undo)
+        if step.entry.type in WITHOUT_BARRIER and not is_undo:
+            if any(_position(row) == step.id for row in self._lost()):
+                self._check_step(step)
+            self._check_repeat(step)
+        return await call()
+
+    async def look_up(self, step: Operation, call: Callable[[], Awaitable[Any]]) -> None:
+        """Make a call that has no effect, and learn the rows of its barrier."""
+        await (self._ask(step, call, is_look_up=True) if self._before_unix_s else call())
+
+    async def _ask(
+        self,
+        step: Operation,
+        call: Callable[[], Awaitable[Any]],
+        *,
+        is_undo: bool = False,
+        is_look_up: bool = False,
+    ) -> Any:
+        """Call a barrier. If it lists rows instead, decide whether to repeat the call."""
+        if step.entry.earlier_digest:  # it only looks up the work of other arguments (`redeliveries.py`)
+            return await call()
+        is_action = not (is_undo or is_look_up)
+        listing = {step_rows.LIST_PARAMETER: str(self._before_unix_s)}
+        if is_action and self._lost() and not self._own_row(step, self._rows.values()):
+            listing[step_rows.ONLY_LIST_PARAMETER] = "1"
+            if step.entry.type == "post":  # its service may have no barrier, and would then do the work
+                self._check_repeat(step)
+        self._listing[step.id] = listing
+        try:
+            return await call()
+        except Refused as refusal:  # any other refusal comes again
+            rows = step_rows.listed_in(str(refusal))
+        finally:
+            del self._listing[step.id]
+        self._rows |= {(row.branch_id, row.tag): row for row in rows}
+        self._choose_branch(step, rows)
+        self.report()
+        if is_action and not self._own_row(step, rows):
+            self._check_step(step)
+        elif is_undo and self._execution.replay.rollback is not None:
+            self.check_rollback()
+        return await call()
+
+    def _own_row(self, step: Operation, rows: Iterable[StepRow]) -> StepRow | None:
+        """Return the row of an earlier run of this step, unless an operator has had that run again."""
+        tag, actions = self._tag(step.entry), self._execution.actions
+        is_rerun = any(_label_of(run).startswith(tag) for run in actions.earlier_runs(step.id))
+        wanted = actions.branch_id(step.entry) if is_rerun else step.id
+        return next(
+            (
+                row
+                for row in rows
+                if row.tag == tag and wanted in (row.branch_id, row.branch_id.split("=")[0])
+            ),
+            None,
+        )
+
+    def _choose_branch(self, step: Operation, rows: list[StepRow]) -> None:
+        """Give a step the id of its row, or one of its own if another step has a row under its id."""
+        if step.twin:
+            return
+        tag, usual = self._tag(step.entry), self._execution.actions.branch_id(step.entry)
+        if own := self._own_row(step, rows):
+            self._branch_ids[step.id] = own.branch_id
+        elif any(row.branch_id == usual and row.tag for row in rows):
+            self._branch_ids[step.id] = f"{usual}={tag}"
+
+    def _label(self, step: Entry) -> str:
+        """A replay may give a step slightly other data, so its recorded entry counts."""
+        return _label_of(self._execution.replay.recorded.get(step.id, step))
+
+    def _tag(self, step: Entry) -> str:
+        return self._label(step).partition(":")[0]
+
+    # --- which steps are lost -------------------------------------------------------------------------------
+
+    def _lost(self) -> list[StepRow]:
+        """Return the listed rows for which the journal has no step."""
+        lost = [row for row in self._rows.values() if not self._is_in_journal(row)]
+        operations = self._execution.replay.operations
+        for step_id, op in self._execution.actions.completions if lost else ():
+            if op == "action" and step_id in operations:
+                tag, done = self._tag(operations[step_id].entry), [row for row in lost if row.state == "done"]
+                meant = [row for row in done if row.tag == tag] or [
+                    r for r in done if _position(r) == step_id
+                ]
+                if meant and not self._own_row(operations[step_id], self._rows.values()):
+                    lost.remove(meant[0])
+        return sorted(lost, key=lambda row: row.branch_id)
+
+    def _is_in_journal(self, row: StepRow) -> bool:
+        execution, step_id = self._execution, _position(row)
+        runs = [*execution.actions.earlier_runs(step_id)]
+        if _rerun_number(row) > len(runs):
+            return False
+        step = execution.replay.operations.get(step_id)
+        if step and step.is_recorded and step.entry.type in WITH_BARRIER:
+            if not row.tag and (step_id in self._ended or step_id in self._accepted):
+                return True
+            runs.append(execution.replay.recorded.get(step_id, step.entry))
+        return any(_label_of(run).startswith(row.tag) if row.tag else run.kind != "begun" for run in runs)
+
+    @property
+    def are_known(self) -> bool:
+        return bool(self._lost())
+
+    def describe(self) -> str:
+        """Return a sentence that names the lost steps, behind a space; "" if none is known."""
+        lost = self._lost()
+        named = [" ".join(filter(None, (row.branch_id, row.name, f"({row.state})"))) for row in lost]
+        more = f", and {len(lost) - NAMED_MAX} more" if len(lost) > NAMED_MAX else ""
+        return f" Its journal lacks the steps {', '.join(named[:NAMED_MAX])}{more}." if lost else ""
+
+    def report(self) -> None:
+        """Flag the workflow while it has lost steps. Each later owner then asks its barriers too."""
+        execution = self._execution
+        if not self._rows or execution.is_over:
+            return
+        lost = "" if self._may_end else self.describe()
+        if bool(lost) != self._is_reported:
+            self._is_reported = bool(lost)
+            execution.journal.report_checked(has_lost_steps=bool(lost))
+        advice = "Send it the events and messages that it had got, with `quorumlog tx send`"
+        execution.health.flag(holds.WENT_ON, lost and f"{holds.WENT_ON}.{lost} {advice}{self._or_stop()}")
+
+    # --- holds ----------------------------------------------------------------------------------------------
+
+    def _check_repeat(self, step: Operation) -> None:
+        if not (self._may_repeat or step.id in self._accepted) and (lost := self.describe()):
+            self._execution.replay.record_beginning(step)  # for `tx done`
+            raise Held(
+                f"{holds.MAY_REPEAT}: {_named(step)}.{lost} `{release_command(self._execution.gid)}` lets it"
+                f" go on, and steps without a barrier may then repeat{self._or_stop()}"
+            )
+
+    def _check_step(self, step: Operation) -> None:
+        if step.id not in self._accepted and (lost := self.describe()):
+            self._execution.replay.record_beginning(step)
+            gid = self._execution.gid
+            raise Held(
+                f"{holds.OTHER_STEP}: {_named(step)}.{lost} If it is one of them, run"
+                f" `{tx_command('done', gid, step.id, options='--reason TEXT')}`. If it is new and"
+                f" should run, use `{tx_command('accept', gid, options='--reason TEXT')}`{self._or_stop()}"
+            )
+
+    def check_end(self) -> None:
+        """Raise Held if the function has ended without coming to its lost steps."""
+        if not self._may_end and self.are_known:
+            raise self._held_end("it would end without them")
+
+    def check_rollback(self) -> None:
+        """Raise Held if a rollback would leave the work of lost steps, and undo what that relies on."""
+        if not self._may_end and any(row.state == "done" for row in self._lost()):
+            raise self._held_end("its rollback would not undo them")
+
+    def _held_end(self, consequence: str) -> Held:
+        execution, advice = self._execution, ""
+        if execution.replay.rollback is None:
+            advice = (
+                " Send it the events and messages that it had got with `quorumlog tx send`, and then run"
+                " `tx rerun --from` with the step that waited for them."
+            )
+        return Held(
+            f"{holds.OTHER_END}: {consequence}.{self.describe()}{advice} To leave everything as it is, run"
+            f" `{self._stop_command()}`"
+        )
+
+    def _or_stop(self) -> str:
+        return f". If it had ended, run `{self._stop_command()}`"
+
+    def _stop_command(self) -> str:
+        return tx_command("stop", self._execution.gid, options="--reason TEXT")
+
+
+def _label_of(step: Entry) -> str:
+    return step_rows.label_of(step.type, step_name(step), step.arguments)
+
+
+def _position(row: StepRow) -> str:
+    """Return the id of the step that a row belongs to."""
+    return _RUN_SUFFIX.sub("", row.branch_id, count=1)
+
+
+def _rerun_number(row: StepRow) -> int:
+    found = _RUN_SUFFIX.search(row.branch_id)
+    return int(found[1]) if found and found[1] else 0
+
+
+def _named(step: Operation) -> str:
+    return f"step {step.id}, {redact(step.entry.name)}"
