@@ -30,7 +30,7 @@ from typing import Any, Final, NoReturn, TextIO, TypeVar
 from zlib import crc32
 
 from .._protocol.entries import FORMAT
-from ..databases.sources import import_object
+from ..projects import import_object
 from ..workflows import SyncWorkflows, Workflows
 from ..workflows.journal.connection import Answer
 from ..workflows.serialization.refusals import describe_bug

@@ -46,6 +46,6 @@ class Verdict(NamedTuple):
 class CheckFailed(Exception):
     """The check cannot go on. `is_usage` says that the command or the service's set-up must be corrected."""
 
-    def __init__(self, text: str, *, is_usage: bool = False) -> None:
+    def __init__(self, text: str, is_usage: bool = False) -> None:
         super().__init__(text)
         self.is_usage = is_usage
