@@ -421,3 +421,21 @@ async def test_the_dry_run_of_a_retry_covers_steps(world: World) -> None:
         await asyncio.sleep(5)
         (line,) = retry_warning(await get(world, "/v1/transactions/1"))
     assert line.startswith("1 retries any failing step now")
+
+
+@virtually
+async def test_a_replay_that_raises_early_hides_the_values_of_its_error(world: World) -> None:
+    cards = {"4111": 1}
+
+    async def order(run: Run) -> None:
+        await run.step(str, cards["4111"])
+        await run.event("never")
+
+    async with running(world, order, hide_values=True) as flow:
+        await flow.start("1")
+        await asyncio.sleep(1)
+    cards.clear()
+    async with running(world, order, hide_values=True):
+        await asyncio.sleep(5)
+    assert "raises KeyError" in await world.attention("1")
+    assert "4111" not in await world.attention("1")

@@ -185,7 +185,8 @@ class Branch:
             self._check_end("it continues as new")
             raise
         except Exception as error:
-            self._check_end(f"its function raises {type(error).__name__}: {error}")
+            text = "" if self.execution.hides_values else f": {error}"
+            self._check_end(f"its function raises {type(error).__name__}{text}")
             raise
         finally:
             self._task = None  # its context refers to this branch
