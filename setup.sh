@@ -282,6 +282,9 @@ install() {
     ensure_venv
     if is_built; then is_stale=false; fi
     build "$group" "$is_stale"
+    # pip does this for all but an editable package. With PYTHONDONTWRITEBYTECODE, or for a user who cannot write
+    # here, each command would compile its modules again.
+    "$venv/bin/python" -m compileall -qq "$top"/{ngrpc,raft,kvstore,coordinator,quorumlog_*,packages/client} || true
     facts >"$venv/installed-$group"
 }
 

@@ -7,7 +7,7 @@ lease, even if the lease clock was stopped (`kvstore.tasks.lease_expiry`).
 
 from __future__ import annotations
 
-import secrets
+from random import SystemRandom
 from typing import Final
 
 _RANDOM_BITS: Final = 40
@@ -24,4 +24,4 @@ _PLAIN_LEASES: Final = range(1, KEPT_ALIVE_LEASES.start)
 
 def new_lease(ids: range = _PLAIN_LEASES) -> int:
     """Return a new lease id. A client recognizes its grant by it, so `random.seed` must not affect it."""
-    return secrets.choice(ids)
+    return SystemRandom().choice(ids)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from typing import Any
-from urllib.parse import quote_from_bytes, unquote
 
 Metadata = Sequence[tuple[str, str | bytes]]
 
@@ -106,6 +105,8 @@ _MESSAGE_HEADER_BYTES_MAX = 7000
 
 def message_header(text: str) -> bytes:
     """Return the header grpc-message for a status message, which is truncated if it is too long."""
+    from urllib.parse import quote_from_bytes  # imported late: commands must start quickly
+
     header = quote_from_bytes(text[:_MESSAGE_HEADER_BYTES_MAX].encode("utf-8", "replace"), _UNQUOTED).encode()
     if len(header) > _MESSAGE_HEADER_BYTES_MAX:
         header = header[:_MESSAGE_HEADER_BYTES_MAX]
@@ -116,4 +117,9 @@ def message_header(text: str) -> bytes:
 
 def message_of(header: bytes) -> str:
     """Return the status message in a header grpc-message."""
-    return unquote(header.decode("latin-1"), errors="replace")
+    text = header.decode("latin-1")
+    if "%" not in text:
+        return text
+    from urllib.parse import unquote  # imported late: commands must start quickly
+
+    return unquote(text, errors="replace")

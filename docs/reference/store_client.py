@@ -22,7 +22,7 @@ SECTIONS: Final = {
     "Results": ("results", "watch"),
     "History and undo": ("history", "undo"),
     "Leases, locks and services": ("lease", "lock", "sync_lock", "service", "registry"),
-    "Semi-sync": ("acks",),
+    "Semi-sync": ("acks", "ack_policy"),
     "Users and roles": ("auth",),
     "Errors": ("errors", "connection"),
 }
@@ -37,7 +37,8 @@ Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def store_client_page() -> Iterator[str]:
-    imports = [each for each in parse("kvstore.client") if isinstance(each, ast.ImportFrom)]
+    type_checking = next(each for each in parse("kvstore.client") if isinstance(each, ast.If))
+    imports = [each for each in type_checking.body if isinstance(each, ast.ImportFrom)]
     exports = {str(each.module): {alias.name for alias in each.names} for each in imports}
     modules = {name.rpartition(".")[2]: name for name in exports}
     yield "\n".join(f"* {link(title, title)}" for title in SECTIONS)

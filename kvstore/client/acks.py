@@ -1,17 +1,15 @@
-"""Semi-sync acknowledgements: the cluster's ack policy, and what a single write can ask for beyond a
-majority.
+"""Semi-sync acknowledgements: what a single write can ask for beyond a majority, and what it gets.
 
 Only quorumlog supports them (docs/raft/semi-sync.md). etcd accepts such a write and ignores the request.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-from kvstore.client.errors import RequestRefused
-from kvstore.client.results import AckReport, Header, header_from
+from kvstore.client.results import AckReport
 from kvstore.pb import ack_pb2
 
 Stage = Literal["persisted", "applied"]
@@ -48,208 +46,7 @@ class LeaderAck(NamedTuple):
     index: int  # type: ignore[assignment] # shadows tuple.index, which nobody calls
 
 
-class AckRule(NamedTuple):
-    """Requires `count` members whose label has this value; if the value is "", members with `count` different
-    values of the label."""
-
-    label: str
-    value: str
-    count: int  # type: ignore[assignment] # shadows tuple.count, which nobody calls
-
-    def __str__(self) -> str:
-        return f"{self.label}={self.value}:{self.count}" if self.value else f"{self.label}:{self.count}"
-
-
-@dataclass(frozen=True, slots=True)
-class AckSettings:
-    """The ack policy. In `Client.ack_set`, None leaves a setting as it is. A server always reports all
-    settings."""
-
-    replicas: int | None = None
-    rules: tuple[AckRule, ...] | None = None
-    stage: Stage | None = None
-    counts_learners: bool | None = None
-    wait_point: Literal["after_apply", "before_apply"] | None = None
-    wait_timeout_ms: int | None = None
-    on_timeout: Literal["fail", "degrade"] | None = None
-    wait_no_replica: bool | None = None
-    recover_hold_ms: int | None = None
-
-    @property
-    def is_on(self) -> bool:
-        """Whether writes wait for more than a majority."""
-        return bool(self.replicas or self.rules)
-
-
-@dataclass(frozen=True, slots=True)
-class AckMember:
-    """One member, as the ack policy sees it."""
-
-    member_id: int
-    name: str
-    is_learner: bool
-    is_leader: bool
-    labels: tuple[tuple[str, str], ...]
-    is_known: bool
-    """Whether the responding member knows the following fields."""
-    is_heard: bool
-    persisted_index: int
-    applied_index: int
-    """0 if the member was never asked for it. The value is stale unless something requires the stage
-    `applied` now: see `AckStatus.tells_applied`."""
-    lag_entries: int
-    lag_bytes: int | None
-    """None unless the leader answered: only it knows."""
-    last_ack_age_ms: int | None
-
-
-@dataclass(frozen=True, slots=True)
-class AckHealth:
-    """Whether a write that began now would meet the ack policy."""
-
-    is_met: bool | None = None
-    """None if no policy is on, or if that is unknown, as without a leader."""
-    blocked_by: tuple[str, ...] = ()
-    """The names of the members that keep it from being met."""
-    reason: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Recovery:
-    """What a cluster knows of the one from whose member or backup it was made."""
-
-    policy: str
-    """That cluster's ack policy, as flags of `quorumlog ack set`; empty if it is unknown."""
-    report: str
-    """What became of the policy, and whether acknowledged writes can be missing."""
-
-
-@dataclass(frozen=True, slots=True)
-class AckStatus:
-    """The state of the ack policy, as one member knows it."""
-
-    header: Header
-    settings: AckSettings
-    state: str
-    leader: int
-    """The leader whose view of the members this is; 0 if there is none."""
-    members: tuple[AckMember, ...]
-    commit_index: int
-    is_met: bool
-    """Whether the policy is met for everything that is committed. Under load it seldom is: see `health`."""
-    acked: int
-    counters: Mapping[str, int]
-    health: AckHealth | None = None
-    """Whether writes can meet the policy now. Every member reports it."""
-    recovery: Recovery | None = None
-    """Set from a recovery until an operator sets a policy, or turns it off."""
-
-    @property
-    def tells_applied(self) -> bool:
-        """Whether the members are reporting their applied indexes, so that `applied_index` is current."""
-        return self.settings.is_on and self.settings.stage == "applied"
-
-
 _METS: Final[dict[str, Literal["yes", "no", "unknown"]]] = {"yes": "yes", "no": "no", "unknown": "unknown"}
-_STAGES: Final[dict[str, ack_pb2.AckStage]] = {"persisted": ack_pb2.PERSISTED, "applied": ack_pb2.APPLIED}
-_WAIT_POINTS: Final[dict[str, ack_pb2.AckWaitPoint]] = {
-    "after_apply": ack_pb2.AFTER_APPLY,
-    "before_apply": ack_pb2.BEFORE_APPLY,
-}
-_ON_TIMEOUT: Final[dict[str, ack_pb2.AckOnTimeout]] = {"fail": ack_pb2.FAIL, "degrade": ack_pb2.DEGRADE}
-
-
-def settings_message(settings: AckSettings) -> ack_pb2.AckSettings:
-    """Return the message with the given settings only. Raises RequestRefused for a number that does not fit
-    into its field."""
-    try:
-        return _settings_message(settings)
-    except ValueError as error:
-        raise RequestRefused(f"the settings cannot be sent: {error}", code="INVALID_ARGUMENT") from None
-
-
-def _settings_message(settings: AckSettings) -> ack_pb2.AckSettings:
-    message = ack_pb2.AckSettings()
-    for name in (
-        "replicas",
-        "counts_learners",
-        "wait_timeout_ms",
-        "wait_no_replica",
-        "recover_hold_ms",
-    ):
-        if (value := getattr(settings, name)) is not None:
-            setattr(message, name, value)
-    if settings.rules is not None:
-        rules = [ack_pb2.AckRule(label=r.label, value=r.value, count=r.count) for r in settings.rules]
-        message.rules.CopyFrom(ack_pb2.AckRules(rules=rules))
-    if settings.stage is not None:
-        message.stage = _STAGES[settings.stage]
-    if settings.wait_point is not None:
-        message.wait_point = _WAIT_POINTS[settings.wait_point]
-    if settings.on_timeout is not None:
-        message.on_timeout = _ON_TIMEOUT[settings.on_timeout]
-    return message
-
-
-def labels_message(labels: Iterable[tuple[str, str]]) -> list[ack_pb2.AckLabel]:
-    return [ack_pb2.AckLabel(name=name, value=value) for name, value in labels]
-
-
-def settings_from(message: ack_pb2.AckSettings) -> AckSettings:
-    return AckSettings(
-        replicas=message.replicas,
-        rules=tuple(AckRule(rule.label, rule.value, rule.count) for rule in message.rules.rules),
-        stage="applied" if message.stage == ack_pb2.APPLIED else "persisted",
-        counts_learners=message.counts_learners,
-        wait_point="before_apply" if message.wait_point == ack_pb2.BEFORE_APPLY else "after_apply",
-        wait_timeout_ms=message.wait_timeout_ms,
-        on_timeout="degrade" if message.on_timeout == ack_pb2.DEGRADE else "fail",
-        wait_no_replica=message.wait_no_replica,
-        recover_hold_ms=message.recover_hold_ms,
-    )
-
-
-def state_from(state: ack_pb2.AckState) -> str:
-    return ack_pb2.AckState.Name(state).lower()
-
-
-def status_from(message: ack_pb2.AckGetResponse) -> AckStatus:
-    recovery = message.recovery
-    return AckStatus(
-        header=header_from(message.header),
-        settings=settings_from(message.settings),
-        state=state_from(message.state),
-        leader=message.leader,
-        members=tuple(map(_member_from, message.members)),
-        commit_index=message.commit_index,
-        is_met=message.is_met,
-        acked=message.acked,
-        counters={counter.name: counter.value for counter in message.counters},
-        health=_health_from(message.health) if message.HasField("health") else None,
-        recovery=Recovery(recovery.policy, recovery.report) if message.HasField("recovery") else None,
-    )
-
-
-def _health_from(message: ack_pb2.AckHealth) -> AckHealth:
-    is_met = message.is_met if message.HasField("is_met") else None
-    return AckHealth(is_met, tuple(message.blocked_by), message.reason)
-
-
-def _member_from(message: ack_pb2.AckMember) -> AckMember:
-    return AckMember(
-        member_id=message.ID,
-        name=message.name,
-        is_learner=message.is_learner,
-        is_leader=message.is_leader,
-        labels=tuple((label.name, label.value) for label in message.labels),
-        is_known=message.is_known,
-        is_heard=message.is_heard,
-        persisted_index=message.persisted_index,
-        applied_index=message.applied_index,
-        lag_entries=message.match_lag_entries,
-        lag_bytes=message.match_lag_bytes if message.HasField("match_lag_bytes") else None,
-        last_ack_age_ms=message.last_ack_age_ms if message.HasField("last_ack_age_ms") else None,
-    )
 
 
 def fate_from(message: ack_pb2.ConfirmWriteResponse) -> Fate:

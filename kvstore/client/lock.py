@@ -21,7 +21,7 @@ import os
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, aclosing, suppress
 from types import TracebackType
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from kvstore.client.arguments import StrOrBytes, check_seconds, to_bytes
 from kvstore.client.errors import Fault, OutcomeUnknown, PolicyUnmet, RequestRefused, Unavailable
@@ -33,9 +33,6 @@ from kvstore.client.prefix_cache import states
 from kvstore.client.results import KeyValue, RangeResult, TxnResult
 from kvstore.client.watch import HistoryCompacted
 from kvstore.printable import printable
-
-LOCK_TTL_S: Final = 10
-"""How long others wait for a lock after its holder has died."""
 
 
 class LockTimeout(Unavailable):

@@ -18,9 +18,6 @@ from kvstore.registry import ServiceInstance, check_name, instances_from, prefix
 
 logger = logging.getLogger(__name__)
 
-SERVICE_TTL_S: Final = 10
-"""How long an instance stays registered after its process has died."""
-
 RETRY_BACKOFF_S: Final = 0.5
 
 

@@ -15,9 +15,9 @@ was refused says nothing about the earlier one.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from secrets import token_hex
 from typing import Final, Generic
 
 from google.protobuf.message import Message
@@ -87,7 +87,7 @@ class Sessions:
             session = self._idle.pop()
             if session.cluster_id == cluster_id and session.birth_index > self._opened.floor:
                 return session
-        return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{token_hex(8)}")
+        return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{os.urandom(8).hex()}")
 
     async def refresh(self, connection: Connection, deadline: Deadline) -> None:
         """Ask the member if that is due. A burst of writes shares one request."""

@@ -1,9 +1,12 @@
 """The fast path of `quorumlog get`: one request on a plain connection.
 
-Scripts call `get` often. Without the client and asyncio, the command takes 65 ms of CPU time instead of
-140. The fast path contacts only the first endpoint. Unless it gets a complete, successful response, the
-caller retries with the full client, which tries the other endpoints and explains failures. Reads are
-idempotent, so the retry is safe.
+Scripts call `get` often. Without the client and asyncio, the command takes half the CPU time. The fast path
+contacts only the first endpoint. Unless it gets a complete, successful response, the caller retries with the
+full client, which tries the other endpoints and explains failures. Reads are idempotent, so the retry is
+safe.
+
+Writes have no such path. Their first attempt may have been applied, so it would need a second copy of the
+client's rules for sessions, errors and ack policies.
 """
 
 from __future__ import annotations

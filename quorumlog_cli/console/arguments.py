@@ -35,6 +35,18 @@ INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 /dev/zero` from filling the memory."""
 
 
+class _Formatter(argparse.RawDescriptionHelpFormatter):
+    """A formatter that finds the terminal's width without `shutil`, which imports three compression
+    libraries. argparse makes a formatter for each option, even if it prints no help."""
+
+    def __init__(self, prog: str) -> None:
+        try:
+            columns = int(os.environ.get("COLUMNS") or os.get_terminal_size(1).columns)
+        except (OSError, ValueError):
+            columns = 0
+        super().__init__(prog, width=(columns if columns > 0 else 80) - 2)
+
+
 class Parser(argparse.ArgumentParser):
     """Reports a usage error in one line, with our exit status.
 
@@ -42,7 +54,7 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs.setdefault("allow_abbrev", False)
-        kwargs.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
+        kwargs.setdefault("formatter_class", _Formatter)
         super().__init__(*args, **kwargs)
 
     def error(self, message: str) -> NoReturn:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from kvstore.client.acks import AckRule, AckSettings
+from kvstore.client.ack_policy import AckRule, AckSettings
 from tests.cluster_simulator.loads import ALL_FAULTS, LOADS, THIN_BYTES_PER_S
 from tests.cluster_simulator.world.disk import JOB_S
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from kvstore.client.acks import AckRule, AckSettings
+from kvstore.client.ack_policy import AckRule, AckSettings
 from tests.cluster_simulator.clients.transaction_rules import OPS
 from tests.cluster_simulator.faults import FAULTS
 from tests.cluster_simulator.simulation import run_seed

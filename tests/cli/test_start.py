@@ -1,0 +1,62 @@
+"""Imports take most of the time of a simple command, so it loads only what it uses."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+import kvstore.client
+
+SCRIPT = """
+import gc, sys
+from quorumlog_cli.main import main
+
+collections = []
+gc.collect()
+gc.callbacks.append(lambda *_: collections.append(1))
+status = main()
+print(len(collections), *sys.modules)
+sys.exit(status)
+"""
+
+PARTS = ["ack_policy", "auth", "history", "lease", "lock", "service", "sync", "undo", "watch"]
+UNUSED = {
+    *(f"kvstore.client.{part}" for part in PARTS),
+    *("raft", "coordinator", "quorumlog", "ngrpc.serving", "ngrpc.tls", "grpc", "uvloop", "psutil"),
+    *("encodings.idna", "hashlib", "json", "shutil", "urllib.parse"),
+}
+FOR_LOCKS = {"kvstore.client.lease", "kvstore.client.lock", "kvstore.client.watch", "psutil", "shutil"}
+
+
+@pytest.mark.parametrize(
+    ("command", "used"),
+    [
+        ("put started v", set()),
+        ("del started", set()),
+        ("txn", set()),
+        ("member list", {"urllib.parse"}),
+        ("status", {"urllib.parse"}),
+        ("lock started -- true", FOR_LOCKS),
+    ],
+)
+def test_a_command_imports_little_and_collects_no_garbage(etcd, command, used):
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT, *command.split()],
+        input="\nput started v\n\n\n",
+        env={"QUORUMLOG_ENDPOINTS": etcd},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stderr
+    collections, *modules = done.stdout.splitlines()[-1].split()
+    assert UNUSED.intersection(modules) <= used
+    assert collections == "0"
+
+
+def test_the_client_finds_each_name_that_it_imports_late():
+    assert set(kvstore.client.__all__) <= set(dir(kvstore.client))
+    for name in kvstore.client.__all__:
+        getattr(kvstore.client, name)
+    assert not hasattr(kvstore.client, "Clint")
