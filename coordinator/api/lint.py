@@ -10,6 +10,7 @@ from coordinator.errors import BadRequest
 from coordinator.models.orders import sequential, steps_before
 from coordinator.participants.allowed import parse_participant_url
 from coordinator.transaction import Options, Transaction
+from quorumlog._protocol.headers import size_problem
 
 
 def lint(request: bytes) -> list[str]:
@@ -24,6 +25,8 @@ def lint(request: bytes) -> list[str]:
         transaction = bodies.read_transaction(body, parse_participant_url)
         if transaction.model == "msg":
             bodies.check_new_message(transaction)
+        if problem := size_problem(transaction.options.branch_headers):
+            raise BadRequest(problem)
         payloads.check(transaction)
         grpc_steps.check_metadata(transaction)
     except (BadRequest, ValueError) as error:

@@ -194,6 +194,24 @@ async def test_at_a_limit_known_transactions_continue_and_new_ones_are_refused(m
             assert (await world.finished(gid)).status is Status.SUCCEED
 
 
+@virtually
+async def test_large_headers_are_refused_unless_the_transaction_is_stored(monkeypatch) -> None:
+    def with_headers(transaction, size):
+        transaction.options = replace(transaction.options, branch_headers={"a": "é" * (size // 2) + "x"})
+        return transaction
+
+    async with World() as world:
+        with monkeypatch.context() as without_limit:
+            without_limit.setattr("quorumlog._protocol.headers.HEADERS_BYTES_MAX", 1 << 20)
+            await world.client.prepare(with_headers(message(), 20_000))
+        with pytest.raises(BadRequest, match="branch_headers: 16386 bytes are more than 16384"):
+            await world.client.submit(with_headers(saga("new"), 16_384))
+        await world.client.submit(with_headers(saga("new"), 16_382))
+        await world.client.prepare(with_headers(message(), 20_000))
+        await world.client.submit(with_headers(message(), 20_000))
+        assert (await world.finished("g")).status is Status.SUCCEED
+
+
 # --- retries and operators ----------------------------------------------------------------------------------
 
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from .barrier import FIRST_CALL, REFUSED, UNFINISHED, Barrier
 from .databases import Database
-from .databases.statements import insert_rows, markers
+from .databases.statements import insert_rows, markers, without_scans
 from .outcomes import STORED
 from .tables.definitions import BARRIER
 from .transactions import new_gid
@@ -122,25 +122,32 @@ async def find_old(database: Database, after: str, age_s: float, limit: int) -> 
 
 async def delete(database: Database, calls: Iterable[Call]) -> None:
     """Delete the rows of calls. MySQL gets one statement for each, or it might scan and lock the table."""
-    alike: dict[tuple[str, ...], list[str]] = {}
-    for gid, *rest in calls:
-        alike.setdefault(tuple(rest), []).append(gid)
-    for rest_of_key, gids in alike.items():
+    for rest_of_key, gids in _grouped(calls).items():
         for some in [[gid] for gid in gids] if database.is_mysql else [gids]:
-            await database.execute(
-                f"DELETE FROM dtm_barrier WHERE gid IN ({markers(some)})"  # noqa: S608 - markers
-                " AND branch_id = ? AND op = ? AND barrier_id = ?",
-                *(*some, *rest_of_key),
-            )
+            await database.execute(f"DELETE FROM dtm_barrier WHERE {_keys(some)}", *some, *rest_of_key)  # noqa: S608
 
 
 async def _recorded(database: Database, calls: Collection[Call]) -> set[Call]:
     """Return those of the calls that have a row."""
-    found = await database.select(
-        f"SELECT gid, branch_id, op, barrier_id FROM dtm_barrier WHERE gid IN ({markers(calls)})",  # noqa: S608
-        *(call.gid for call in calls),
-    )
-    return set(map(Call._make, found)).intersection(calls)
+    found = set()
+    async with without_scans(database):
+        for rest, gids in _grouped(calls).items():
+            query = f"SELECT gid FROM dtm_barrier WHERE {_keys(gids)}"  # noqa: S608
+            found |= {Call(gid, *rest) for (gid,) in await database.select(query, *gids, *rest)}
+    return found.intersection(calls)
+
+
+def _grouped(calls: Iterable[Call]) -> dict[tuple[str, ...], list[str]]:
+    """Return the gids of calls by the rest of their key."""
+    alike: dict[tuple[str, ...], list[str]] = {}
+    for gid, *rest in calls:
+        alike.setdefault(tuple(rest), []).append(gid)
+    return alike
+
+
+def _keys(gids: Collection[str]) -> str:
+    """Return the condition for the whole keys of a group."""
+    return f"gid IN ({markers(gids)}) AND branch_id = ? AND op = ? AND barrier_id = ?"
 
 
 def _row(call: Call, trans_type: str, reason: str, answer: str | None = None) -> dict[str, str | int]:

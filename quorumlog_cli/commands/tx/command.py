@@ -666,11 +666,11 @@ def run_export(args: argparse.Namespace) -> Exit:
 
 
 def run_orphans(args: argparse.Namespace) -> Exit:
-    from quorumlog.databases import load_source
+    from quorumlog.projects import load_source
 
     try:
         source = load_source(args.source)
-    except (ImportError, AttributeError, TypeError, ValueError) as error:
+    except ValueError as error:
         raise UsageError(f"{args.source}: {error}") from None
 
     def action(client: CoordinatorClient, output: Output) -> Exit:

@@ -10,9 +10,13 @@ from coordinator.participants import client
 from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
-from quorumlog._protocol import limits, machine
+from quorumlog._protocol import headers, limits, machine
+from quorumlog.outbox import backlog, destinations
+from quorumlog.outbox.brokers import interface, rabbitmq_prefetch
+from quorumlog.outbox.consumer import inbox
 from quorumlog.workflows.execution import children, execution, state
 from quorumlog.workflows.steps import branches
+from quorumlog_server.archive import archiver, survey, writer
 from tests.support import ROOT
 
 LIMITS = [
@@ -26,7 +30,7 @@ LIMITS = [
     [bodies.STEPS_MAX],
     [coordinator.BRANCHES_MAX, coordinator.PAYLOADS_CHARS_MAX],
     [bodies.URL_CHARACTERS_MAX],
-    [bodies.HEADERS_MAX],
+    [bodies.HEADERS_MAX, headers.HEADERS_BYTES_MAX],
     [limits.TAGS_MAX, limits.TAG_CHARACTERS_MAX],
     [client.ANSWER_BYTES_MAX],
     [client.RESULT_BYTES_MAX],
@@ -54,8 +58,21 @@ LIMITS = [
     [limits.FUNCTIONS_MAX],
     [schedules.SCHEDULES_MAX, schedules.ALL_SCHEDULES_MAX],
     [schedules.ARGUMENTS_BYTES_MAX],
+    [destinations.PAYLOAD_BYTES_MAX],
+    [128],
+    [destinations.PAYLOAD_BYTES_MAX],
+    [inbox._METADATA_BYTES_MAX],
+    [interface.BATCH_RECORDS_MAX, interface.BATCH_BYTES_MAX],
+    [rabbitmq_prefetch.PREFETCH_RECORDS_MAX, rabbitmq_prefetch.PREFETCH_BYTES_MAX],
+    [10_000, 1 << 20],
+    [backlog.STUCK_MAX],
+    [writer.SEGMENT_BYTES_MAX, writer.SEGMENT_S_MAX / 60],
+    [survey.MOMENT_AGE_MS_MAX / 1000],
+    [128 << 20],
+    [archiver.TRANSFER_S],
+    [7],
 ]
-"""For each row of the table, the numbers in its second column."""
+"""For each row of the tables, the numbers in its second column."""
 UNITS = {"": 1, "KB": 1_000, "KiB": 1 << 10, "MiB": 1 << 20}
 
 
@@ -66,6 +83,6 @@ def numbers(text: str) -> list[int]:
 
 def test_the_page_has_the_limits_of_the_code() -> None:
     page = (ROOT / "docs/reference/limits.md").read_text()
-    _, *rows = re.findall(r"^\| (.+?) \| (.+?) \| .+ \|$", page, re.M)
+    rows = re.findall(r"^\| (?!what \|)(.+?) \| (.+?) \| .+ \|$", page, re.M)
     for (what, shown), limit in zip(rows, LIMITS, strict=True):
         assert numbers(shown) == limit, what

@@ -81,7 +81,7 @@ def test_a_payload_is_shown_only_on_request(producer: Producer, capsys: pytest.C
         ("no_service:connect", 2, "No module named 'no_service'"),
         ("a_service:none", 2, "has no attribute 'none'"),
         ("a_service:__name__", 2, "str is not a database"),
-        ("a_service:connect", 1, "no such table: quorumlog_outbox"),
+        ("a_service:connect", 2, "no such table: quorumlog_outbox"),
     ],
 )
 def test_a_source_that_cannot_be_used(
@@ -151,6 +151,33 @@ def test_what_became_of_messages(producer: Producer, capsys: pytest.CaptureFixtu
     assert run("show", "a_service:connect", "m3") == 1
     assert "add --consumer NAME" in capsys.readouterr().err
     assert run("show", "a_service:connect", "--limit", "0") == 2
+
+
+def test_an_id_that_begins_with_a_hyphen(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:
+    producer.store(["http://a"], id="-1St@account")
+    for command in ("show", "retry", "drop"):
+        with pytest.raises(SystemExit, match="2"):
+            run(command, "a_service:connect", "-1St@account")
+        assert "Put -- before an id" in capsys.readouterr().err
+        assert run(command, "a_service:connect", "--", "-1St@account") == 0
+
+
+def test_unreadable_records_hide_no_stuck_key_and_are_dropped_at_once(
+    producer: Producer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    producer.store(["unreadable://"] * 150, key=lambda n: f"k{n}", id="bad@account", reason="not JSON")
+    producer.store(["http://a"], key=lambda _: "ann", reason="locked")
+    assert run("list", "a_service:connect") == 0
+    *_, last, _, more, unreadable = capsys.readouterr().out.splitlines()
+    assert "key ann" in last and more == "more keys are stuck than these 100"
+    assert unreadable.startswith("150 records are unreadable")
+    assert run("drop", "a_service:connect") == run("drop", "a_service:connect", "m", "--unreadable", "a") == 2
+    assert run("drop", "a_service:connect", "--unreadable", "other") == 1
+    assert run("drop", "a_service:connect", "--unreadable", "account") == 0
+    assert capsys.readouterr().out == "dropped 150 unreadable records\n"
+    assert run("list", "a_service:connect", "--json") == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["waiting"], shown["has_more_stuck"], shown["unreadable"]) == (1, False, 0)
 
 
 def test_a_consumer_with_bad_arguments(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,6 +9,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+HEADERS_BYTES_MAX: Final = 16 << 10
+"""For the names and values of a new transaction's headers. By default, gRPC and Node.js accept no more."""
+
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]*")
 _RESERVED: Final = frozenset(
@@ -48,6 +51,14 @@ def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> N
             raise ValueError(f"the header {name} must be a string")
         if not _VALUE.fullmatch(value):
             raise ValueError(f"the header {name} has a line break or another control character")
+
+
+def size_problem(headers: Mapping[str, str]) -> str:
+    """Return why `branch_headers` are too large, or "". Only for a new transaction: stored ones go on."""
+    size = sum(len(name) + len(value.encode()) for name, value in headers.items())
+    return (
+        f"branch_headers: {size} bytes are more than {HEADERS_BYTES_MAX}" if size > HEADERS_BYTES_MAX else ""
+    )
 
 
 def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:

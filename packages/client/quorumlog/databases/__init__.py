@@ -23,7 +23,7 @@ the rules.
 from .base import Database, Work, WrongUse
 from .conflicts import is_wrong_type, transact
 from .errors import NotReplicated, UnstorableText
-from .sources import AsyncSource, Source, check_source, join, load_source, open_database, use
+from .sources import AsyncSource, Source, check_source, join, open_database, use
 
 __all__ = [
     "AsyncSource",
@@ -36,7 +36,6 @@ __all__ = [
     "check_source",
     "is_wrong_type",
     "join",
-    "load_source",
     "open_database",
     "transact",
     "use",

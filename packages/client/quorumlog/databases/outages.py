@@ -53,7 +53,7 @@ def _is_fault_of_database(database: Database, error: BaseException) -> bool:
     if getattr(error, "connection_invalidated", False):  # SQLAlchemy's
         return True
     if (found := database.driver_error(error)) is None:
-        return _is_failure_to_connect(error)
+        return is_failure_to_connect(error)
     kinds, codes = {kind.__name__ for kind in type(found).__mro__}, database.error_codes(error)
     if "ProgrammingError" in kinds and not any(map(_is_code_of_server, codes)):
         return False  # the driver has refused the call, such as for a value that it cannot convert
@@ -68,7 +68,7 @@ def _is_code_of_server(code: int | str) -> bool:
     return bool(re.fullmatch("[0-9A-Z]{5}", code)) if isinstance(code, str) else code > 0
 
 
-def _is_failure_to_connect(error: BaseException) -> bool:
+def is_failure_to_connect(error: BaseException) -> bool:
     """Return whether this is an error of a driver or a pool that is outside the DB-API's classes."""
     if type(error).__name__ == "InternalClientError":  # asyncpg was told of its end between two statements
         return True

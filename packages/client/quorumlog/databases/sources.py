@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -11,7 +10,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
-from functools import partial, reduce
+from functools import partial
 from importlib import import_module
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -78,25 +77,6 @@ def check_source(source: Source) -> None:
         for each in parameters
     ):
         raise WrongUse(f"the database must be one that opens without arguments. Pass {SUPPORTED}")
-
-
-def load_source(name: str) -> Source:
-    """Import a source named as MODULE:NAME, the way WSGI servers import an application.
-
-    Raises ImportError, AttributeError, TypeError or ValueError.
-    """
-    source = import_object(name)
-    check_source(source)
-    return source
-
-
-def import_object(name: str) -> Any:
-    """Import what MODULE:NAME names. Raises ImportError, AttributeError or ValueError."""
-    module, _, path = name.partition(":")
-    if not module or not path:
-        raise ValueError("not like MODULE:NAME")
-    sys.path.insert(0, "")  # the current directory, where the service is
-    return reduce(getattr, path.split("."), import_module(module))
 
 
 def use(source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence, Sized
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence, Sized
+from contextlib import asynccontextmanager
 
 from .base import Database
 
@@ -33,3 +34,20 @@ def markers(values: Sized) -> str:
 def listed(numbers: Iterable[int]) -> str:
     """Return numbers as SQL, separated by commas. Drivers take longer for as many markers."""
     return ", ".join(str(int(number)) for number in numbers)
+
+
+@asynccontextmanager
+async def without_scans(database: Database) -> AsyncIterator[None]:
+    """Have PostgreSQL look up lists of keys in an index. If the block fails, roll the transaction back.
+
+    It would scan a table that it takes for small, because that has no statistics or old ones. And a pooled
+    connection keeps such a plan while the table grows.
+    """
+    if not database.is_postgres:
+        yield
+        return
+    [(before, _)] = await database.select(
+        "SELECT current_setting('enable_seqscan'), set_config('enable_seqscan', 'off', true)"
+    )
+    yield
+    await database.select("SELECT set_config('enable_seqscan', ?, true)", before)  # work may follow

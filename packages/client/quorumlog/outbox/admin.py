@@ -1,91 +1,21 @@
-"""What operators do with an outbox: inspect its backlog, and retry or drop messages."""
+"""What operators do with an outbox: retry or drop messages."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Any, Final, NamedTuple, overload
+from functools import partial
+from typing import Any, Final, overload
 
-from .._protocol.redaction import redact
-from ..databases import AsyncSource, Database, Source
-from .metadata import Metadata, begins_with, partition_prefix
-from .names import UNREADABLE_URL
-from .table import KEEP_S, insert, now_ms, run_transaction, shown_url
+from ..databases import AsyncSource, Database, Source, transact, use
+from ..databases.statements import listed
+from .metadata import Metadata
+from .names import UNREADABLE_URL, consumer_of
+from .table import KEEP_S, insert, now_ms, run_transaction
 
-STUCK_MAX: Final = 100
-"""Stuck messages in one status report."""
+DROP_ROWS: Final = 1_000
+"""Unreadable rows that one transaction drops. Other writers of SQLite wait for it."""
+_DROP: Final = "UPDATE quorumlog_outbox SET state = 'dropped', is_open = 0, lease = '', due_unix_ms = ?"
 _KEPT_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "reverse_url", "failures_max")
-
-
-class Stuck(NamedTuple):
-    """A pending message whose last attempt did not succeed. It blocks the later messages of its key.
-
-    If a consumer with the default `concurrency` has received it without a key, it blocks its partition.
-
-    Attributes:
-        id: The message id, for `retry` and `drop`.
-        key: Its ordering key, or "".
-        url: Its destination, with the values of its query masked.
-        state: "waiting" (for delivery), "asking" (checking back) or "reversing" (compensating).
-        failures: The number of failed attempts in this state.
-        reason: The last error.
-        behind: How many later messages it blocks.
-    """
-
-    id: str
-    key: str
-    url: str
-    state: str
-    failures: int
-    reason: str
-    behind: int
-
-
-class Status(NamedTuple):
-    """The backlog of an outbox.
-
-    Attributes:
-        waiting: The number of pending messages.
-        oldest_s: The age of the oldest one in seconds; 0 if there is none.
-        stuck: The pending messages whose last attempt did not succeed, oldest first, at most 100.
-    """
-
-    waiting: int
-    oldest_s: float
-    stuck: list[Stuck]
-
-
-@overload
-def status(connection: AsyncSource) -> Awaitable[Status]: ...
-@overload
-def status(connection: Source) -> Status: ...
-def status(connection: Source) -> Status | Awaitable[Status]:
-    """Return the backlog: how many messages are pending, the age of the oldest, and which are stuck and why.
-
-    Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
-    """
-
-    async def look(database: Database) -> Status:
-        [(waiting, oldest)] = await database.select(
-            "SELECT COUNT(*), MIN(created_unix_ms) FROM quorumlog_outbox WHERE is_open = 1"
-        )
-        # SQLite stores any bytes as text, and its driver would fail the whole query for one damaged row.
-        texts = "message_key, url, check_back"
-        if database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]:
-            texts = "CAST(message_key AS BLOB), CAST(url AS BLOB), CAST(check_back AS BLOB)"
-        stuck = await database.select(
-            f"SELECT number, id, {texts}, state, failures, reason,"  # noqa: S608 - names
-            " (SELECT COUNT(*) FROM quorumlog_outbox later WHERE later.message_key = stuck.message_key"
-            " AND later.is_open = 1 AND later.number > stuck.number)"
-            " FROM quorumlog_outbox stuck WHERE is_open = 1 AND reason <> '' ORDER BY number LIMIT ?",
-            STUCK_MAX,
-        )
-        age_s = max(0, now_ms() - oldest) / 1000 if waiting else 0.0
-        return Status(waiting, age_s, await _with_partitions(database, stuck))
-
-    return run_transaction(connection, look)
 
 
 @overload
@@ -144,15 +74,47 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
 
     async def abandon(database: Database) -> bool:
         was_open = await _is_open(database, message_id)
-        await database.execute(
-            "UPDATE quorumlog_outbox SET state = 'dropped', is_open = 0, lease = '', due_unix_ms = ?"
-            " WHERE id = ? AND is_open = 1",
-            now_ms() + int(KEEP_S * 1000),
-            message_id,
-        )
+        await database.execute(f"{_DROP} WHERE id = ? AND is_open = 1", _expiry_ms(), message_id)
         return was_open
 
     return run_transaction(connection, abandon)
+
+
+def drop_unreadable(connection: Source, consumer: str) -> Any:
+    """Abandon the unreadable records of a consumer. Return their number, or an awaitable of it.
+
+    It begins with the newest row, so it ends although more arrive. And if it is interrupted, a record of
+    several rows still has its first, which `status` lists.
+    """
+    is_unreadable = f"is_open + 0 = 1 AND url = '{UNREADABLE_URL}'"
+
+    async def drop_page(before: int, database: Database) -> tuple[int, int]:
+        """Return how many records were dropped, and where the next page ends; 0 if there is none."""
+        await database.limit_lock_waits()
+        rows = await database.select(
+            f"SELECT number, id, reason FROM quorumlog_outbox WHERE number < ? AND {is_unreadable}"  # noqa: S608
+            f" ORDER BY number DESC LIMIT {DROP_ROWS}",
+            before,
+        )
+        own = {number: reason for number, message_id, reason in rows if consumer_of(message_id) == consumer}
+        if own:
+            update = f"{_DROP} WHERE number IN ({listed(own)}) AND {is_unreadable}"
+            await database.execute(update, _expiry_ms())
+        return sum(map(bool, own.values())), rows[-1][0] if len(rows) == DROP_ROWS else 0
+
+    async def drop_all(database: Database) -> int:
+        total, before = 0, (1 << 63) - 1
+        while before:
+            count, before = await transact(database, partial(drop_page, before))
+            total += count
+        return total
+
+    return use(connection, drop_all)
+
+
+def _expiry_ms() -> int:
+    """Return when the row of a message that is dropped now may be deleted."""
+    return now_ms() + int(KEEP_S * 1000)
 
 
 async def _reopen(database: Database, message_id: str) -> None:
@@ -165,31 +127,6 @@ async def _reopen(database: Database, message_id: str) -> None:
             continue
         if await database.execute(f"DELETE {dropped} AND number = ?", number):  # or another has reopened it
             await insert(database, [row | {"may_have_arrived": 1}])
-
-
-async def _with_partitions(database: Database, rows: list[tuple[Any, ...]]) -> list[Stuck]:
-    """Convert the rows of `status`. The oldest without a key in a partition has all later ones behind it."""
-    found, blocked = [], set()
-    for number, *row in rows:
-        stuck, metadata = _stuck(row), Metadata.parse(_readable(row[3]))
-        if metadata.keyless and metadata.partition not in blocked:
-            blocked.add(metadata.partition)
-            prefix = partition_prefix(metadata.partition)
-            query = "SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 1 AND number + 0 > ? AND "
-            [(behind,)] = await database.select(query + begins_with(prefix), number, prefix)
-            stuck = stuck._replace(behind=behind)
-        found.append(stuck)
-    return found
-
-
-def _stuck(row: list[Any]) -> Stuck:
-    message_id, key, url, check_back, state, failures, reason, behind = map(_readable, row)
-    key = "" if key == message_id else key
-    return Stuck(message_id, key, shown_url(url, check_back), state, failures, redact(reason), behind)
-
-
-def _readable(value: Any) -> Any:
-    return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
 async def _is_open(database: Database, message_id: str) -> bool:

@@ -13,37 +13,47 @@ import io
 import json
 import logging
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, redirect_stdout
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing, nullcontext, redirect_stdout
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 from .._standard_error import queue_standard_error
-from ..databases import Source, load_source
-from ..databases.sources import import_object
-from .admin import drop, retry, status
+from ..databases import Source
+from ..databases.mistakes import is_setup_mistake
+from ..projects import HELP, describe_mistake, import_object, load_source
+from ..tables.definitions import BARRIER, OUTBOX
+from .admin import drop, drop_unreadable, retry
+from .backlog import STUCK_MAX, survey
 from .consumer import Consumer
 from .queries import MessageInfo, find, payloads_of
 from .relay import Relay
+from .signals import until_signal
+from .startup import Needs, check_and_run
 from .table import FAILURES_MAX
 
-Command: TypeAlias = Callable[[argparse.Namespace, Source], "str | None"]
+Finish: TypeAlias = Callable[[Any], Any]
+"""Returns its argument, after awaiting it if that is awaitable."""
+Command: TypeAlias = Callable[[argparse.Namespace, Source, Finish], "str | None"]
 """Runs a command. Returns an error message if it was given an id or a key that it could not find."""
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 
-_EXAMPLES = """\
+_EXAMPLES = f"""\
 SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
+{HELP}
+A mistake in the set-up, such as a missing table, ends a command with status 2.
 
 examples:
   PROGRAM relay shop:connect      deliver messages until interrupted
   PROGRAM list shop:connect       how many wait, and which keys are stuck, and why
   PROGRAM show shop:connect ID    what became of a message
   PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one of its key
+  PROGRAM drop account:connect --unreadable account
   PROGRAM consume account:connect kafka://orders account:pay --name account
 
 Relays and consumers take their settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and
-QUORUMLOG_RABBITMQ name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers: {"URL": {"NAME": "VALUE"}}.
+QUORUMLOG_RABBITMQ name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers: {{"URL": {{"NAME": "VALUE"}}}}.
 QUORUMLOG_SIGNING_SECRET signs their HTTP calls. Starts of workflows, and messages to them or to topics, go to
 the coordinator, with QUORUMLOG_COORDINATOR_TOKEN, QUORUMLOG_CACERT, QUORUMLOG_CERT and QUORUMLOG_KEY.
 """
@@ -51,6 +61,13 @@ the coordinator, with QUORUMLOG_COORDINATOR_TOKEN, QUORUMLOG_CACERT, QUORUMLOG_C
 
 class _BadSetting(Exception):
     """An argument or an environment variable is invalid, or a broker's client is not installed."""
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        if "ID" in message.replace(",", " ").split() or message.startswith("unrecognized arguments"):
+            message += ". Put -- before an id that begins with a hyphen"
+        super().error(message)
 
 
 def main(arguments: Sequence[str], program: str) -> int:
@@ -61,17 +78,22 @@ def main(arguments: Sequence[str], program: str) -> int:
         queue_standard_error(logging.Formatter(_LOG_FORMAT))
     try:
         source = load_source(args.source)
-    except (ImportError, AttributeError, TypeError, ValueError) as error:
+    except ValueError as error:
         return _complain(command, f"{args.source}: {error}", 2)
     printed = io.StringIO()  # written afterwards, so that a full disk is not blamed on the database
     try:
-        with nullcontext() if args.run in (_relay, _consume) else redirect_stdout(printed):
-            complaint = args.run(args, source)
+        with (
+            nullcontext() if args.run in (_relay, _consume) else redirect_stdout(printed),
+            closing(asyncio.Runner()) as runner,  # one event loop, to which a pool's connections belong
+        ):
+            complaint = args.run(args, source, partial(_finish, runner))
     except _BadSetting as error:
         return _complain(command, str(error), 2)
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # of any driver
+        if is_setup_mistake(error):
+            return _complain(command, f"{args.source}: {describe_mistake(error)}", 2)
         return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
     if sys.stdout is not None:  # the caller may have closed it
         sys.stdout.write(printed.getvalue())
@@ -79,7 +101,7 @@ def main(arguments: Sequence[str], program: str) -> int:
 
 
 def build_parser(program: str) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog=program,
         description="Deliver the messages in a service's own database.",
         epilog=_EXAMPLES.replace("PROGRAM", program),
@@ -102,13 +124,12 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     retrying = command("retry", _retry, "retry messages now, without waiting for their backoff")
     text = "also reopen those that were dropped, unless their reversal had begun"
     retrying.add_argument("--dropped", action="store_true", help=text)
-    for each in (
-        retrying,
-        command("drop", _drop, "abandon messages, which unblocks the next ones of their keys"),
-    ):
-        each.add_argument(
-            "ids", metavar="ID", nargs="+", help="ids of messages, as `list` and `show` print them"
-        )
+    ids = "ids of messages, as `list` and `show` print them"
+    retrying.add_argument("ids", metavar="ID", nargs="+", help=ids)
+    dropping = command("drop", _drop, "abandon messages, which unblocks the next ones of their keys")
+    dropping.add_argument("ids", metavar="ID", nargs="*", help=ids)
+    text = "in place of ids: all unreadable records of this consumer, also those that only lack their id"
+    dropping.add_argument("--unreadable", metavar="CONSUMER", help=text)
     return parser
 
 
@@ -166,34 +187,36 @@ def _printable(text: str) -> str:
     return "".join(each if each.isprintable() else " " for each in text)
 
 
-def _relay(args: argparse.Namespace, source: Source) -> None:
-    _serve(partial(Relay, source))
+def _relay(args: argparse.Namespace, source: Source, finish: Finish) -> None:
+    finish(_serve(partial(Relay, source), source, Needs([OUTBOX])))
 
 
-def _consume(args: argparse.Namespace, source: Source) -> None:
+def _consume(args: argparse.Namespace, source: Source, finish: Finish) -> None:
     names = ["name", "reverse", "check_back", "failures_max", "id_header", "tombstones"]
     names += ["concurrency", "share_transactions", "forget_after_s"]
     try:
         handler = args.url if "://" in args.url else import_object(args.url)
-    except (ImportError, AttributeError, ValueError) as error:
-        raise _BadSetting(f"{args.url}: {error}") from None
-    _serve(partial(Consumer, source, args.broker, handler, **{name: getattr(args, name) for name in names}))
+    except (Exception, SystemExit) as error:
+        raise _BadSetting(f"{args.url}: {describe_mistake(error)}") from None
+    new = partial(Consumer, source, args.broker, handler, **{name: getattr(args, name) for name in names})
+    finish(_serve(new, source, Needs([OUTBOX, BARRIER], inspect.iscoroutinefunction(handler))))
 
 
-def _serve(new_relay: Callable[[], Relay]) -> None:
+def _serve(new_relay: Callable[[], Relay], source: Source, needs: Needs) -> Awaitable[None]:
     try:
         relay = new_relay()
     except (ImportError, TypeError, ValueError) as error:
         raise _BadSetting(error) from None
     logging.basicConfig(format=_LOG_FORMAT, level=logging.INFO)
-    relay.serve()
+    return until_signal(partial(check_and_run, relay, source, needs))
 
 
-def _list(args: argparse.Namespace, source: Source) -> None:
-    found = _finish(status(source))
+def _list(args: argparse.Namespace, source: Source, finish: Finish) -> None:
+    found, has_more, unreadable = finish(survey(source))
     if args.json:
         stuck = [each._asdict() for each in found.stuck]
-        sys.stdout.write(json.dumps(found._asdict() | {"stuck": stuck}) + "\n")
+        fields = {"stuck": stuck, "has_more_stuck": has_more, "unreadable": unreadable}
+        sys.stdout.write(json.dumps(found._asdict() | fields) + "\n")
         return
     age = f", the oldest for {found.oldest_s:.0f} s" if found.waiting else ""
     sys.stdout.write(f"{found.waiting} messages wait{age}\n")
@@ -203,17 +226,22 @@ def _list(args: argparse.Namespace, source: Source) -> None:
             f"{each.id}: {each.state}, {key}{each.failures} failures, {each.behind} behind it\n"
             f"  {each.reason}\n"
         )
+    if has_more:
+        sys.stdout.write(f"more keys are stuck than these {STUCK_MAX}\n")
+    if unreadable:
+        advice = f"`drop {args.source} --unreadable CONSUMER` abandons those of a consumer"
+        sys.stdout.write(f"{unreadable} records are unreadable. If no setting is to blame, {advice}\n")
 
 
-def _show(args: argparse.Namespace, source: Source) -> str | None:
+def _show(args: argparse.Namespace, source: Source, finish: Finish) -> str | None:
     options = {name: getattr(args, name) for name in ("key", "consumer", "after", "limit")}
     try:
-        found: list[MessageInfo] = _finish(find(source, args.id, **options))
+        found: list[MessageInfo] = finish(find(source, args.id, **options))
     except ValueError as error:
         raise _BadSetting(error) from None
     after = found[-1].number if len(found) == args.limit else None
     is_missing = not found and not args.after and (args.id is not None or args.key is not None)
-    payloads: dict[int, str] = _finish(payloads_of(source, found)) if args.payload else {}
+    payloads: dict[int, str] = finish(payloads_of(source, found)) if args.payload else {}
     if args.json:
         messages = [each._asdict() for each in found]
         if args.payload:
@@ -244,8 +272,8 @@ def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
     return "".join(lines)
 
 
-def _retry(args: argparse.Namespace, source: Source) -> str | None:
-    if not (others := [each for each in args.ids if not _finish(retry(source, each, dropped=args.dropped))]):
+def _retry(args: argparse.Namespace, source: Source, finish: Finish) -> str | None:
+    if not (others := [each for each in args.ids if not finish(retry(source, each, dropped=args.dropped))]):
         return None
     advice = "To reopen one that was dropped, add --dropped."
     if args.dropped:
@@ -253,15 +281,20 @@ def _retry(args: argparse.Namespace, source: Source) -> str | None:
     return f"no pending message: {', '.join(others)}. {advice}"
 
 
-def _drop(args: argparse.Namespace, source: Source) -> str | None:
-    others = [each for each in args.ids if not _finish(drop(source, each))]
-    return f"no pending message: {', '.join(others)}" if others else None
+def _drop(args: argparse.Namespace, source: Source, finish: Finish) -> str | None:
+    if bool(args.ids) == bool(args.unreadable):
+        raise _BadSetting("give either ids or --unreadable CONSUMER")
+    if args.ids:
+        others = [each for each in args.ids if not finish(drop(source, each))]
+        return f"no pending message: {', '.join(others)}" if others else None
+    if not (count := finish(drop_unreadable(source, args.unreadable))):
+        return f"the consumer {args.unreadable} has no unreadable records"
+    sys.stdout.write(f"dropped {count} unreadable records\n")
+    return None
 
 
-def _finish(result: Any) -> Any:
-    """Return `result`, after awaiting it if the database is asynchronous."""
-
+def _finish(runner: asyncio.Runner, result: Any) -> Any:
     async def wait() -> Any:
         return await result
 
-    return asyncio.run(wait()) if inspect.isawaitable(result) else result
+    return runner.run(wait()) if inspect.isawaitable(result) else result

@@ -27,6 +27,7 @@ class Metadata(NamedTuple):
     tracestate: str = ""
     reversible: bool = False
     tombstone: bool = False
+    verbatim: bool = False
     url: str = ""
     received: str = ""
     problem: str = ""

@@ -195,6 +195,16 @@ async def test_rabbitmqs_headers(broker: Broker) -> None:
     assert "no readable header 'id'" in second.problem
 
 
+@on_brokers("classic", "quorum")
+async def test_large_messages_arrive_whole_although_few_fit_into_memory(broker: Broker) -> None:
+    reader = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60)
+    bodies = [bytes([number]) * 900_000 for number in range(30)]
+    await publish(broker, *map(aio_pika.Message, bodies))
+    async with reader.subscribe():
+        await until(lambda: reader._arrived._queue.qsize() == 30)
+        assert [record.body for record in await take(reader, 30)] == bodies
+
+
 @on_brokers("stream")
 async def test_a_stream_is_refused_until_a_queue_replaces_it(broker: Broker) -> None:
     reader, name = RabbitMqReader(broker.settings["rabbitmq"], broker.url, 60), broker.url.split("//")[1]

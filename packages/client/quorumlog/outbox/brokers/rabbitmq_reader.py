@@ -23,6 +23,7 @@ from typing import Any, Final
 from ..destinations import RABBITMQ_KEY_HEADER, exchange_and_key
 from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, NOT_CONNECTED, Record
 from .rabbitmq import CLOSE_S_MAX, broker_url
+from .rabbitmq_prefetch import PREFETCH_RECORDS_MAX, Delivered, Prefetched
 
 LOCK_SUFFIX: Final = ".quorumlog-lock"
 STANDBY_S: Final = 5.0
@@ -51,8 +52,7 @@ class RabbitMqReader:
         self.problem = NOT_CONNECTED
         self._channel: Any = None
         self._check: _SubscriptionCheck
-        self._arrived: asyncio.Queue[Any] = asyncio.Queue()
-        """Messages, at most as many as the prefetch count."""
+        self._arrived = Prefetched()
         self._last_tag = 0
 
     @asynccontextmanager
@@ -60,7 +60,7 @@ class RabbitMqReader:
         from .rabbitmq_frames import TolerantConnection
 
         connection = TolerantConnection(self._url)
-        self._arrived = asyncio.Queue()
+        self._arrived = Prefetched()
         try:
             async with asyncio.timeout(self._timeout_s):
                 await connection.connect()
@@ -69,7 +69,7 @@ class RabbitMqReader:
                 await asyncio.sleep(STANDBY_S)
             self._channel = channel
             async with asyncio.timeout(self._timeout_s):
-                await channel.basic_qos(prefetch_count=2 * BATCH_RECORDS_MAX)
+                await channel.basic_qos(prefetch_count=PREFETCH_RECORDS_MAX)
                 self._check = _SubscriptionCheck(await connection.channel(publisher_confirms=False))
             await self._consume()
             self.problem = ""
@@ -80,16 +80,16 @@ class RabbitMqReader:
                 raise
             raise ConnectionError("the connection was closed") from None  # aiormq cancels what is pending
         finally:
-            with suppress(Exception):
+            with closing(self._arrived), suppress(Exception):
                 await asyncio.wait_for(connection.close(), CLOSE_S_MAX)
 
     async def read(self) -> list[Record]:
         batch = [await self._next()]
         size = len(batch[0].body)
-        while not self._arrived.empty() and len(batch) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
-            batch.append(self._arrived.get_nowait())
+        while not self._arrived.is_empty() and len(batch) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
+            batch.append(await self._arrived.get())
             size += len(batch[-1].body)
-        self._last_tag = batch[-1].delivery.delivery_tag
+        self._last_tag = batch[-1].tag
         return list(map(self._record, batch))
 
     def identify(self, record: Record) -> Record:
@@ -122,7 +122,7 @@ class RabbitMqReader:
                 " connected. Nothing was read. Replace it with a quorum queue or a classic one"
             ) from None
 
-    async def _next(self) -> Any:
+    async def _next(self) -> Delivered:
         while self._is_subscribed():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
@@ -149,8 +149,8 @@ class RabbitMqReader:
                 return None
         return channel
 
-    def _record(self, message: Any) -> Record:
-        properties = message.header.properties
+    def _record(self, message: Delivered) -> Record:
+        properties = message.properties
         headers = dict(properties.headers or {})
         key = _as_bytes(headers.pop(RABBITMQ_KEY_HEADER, None))
         return Record(_as_bytes(properties.message_id), key, message.body, headers)

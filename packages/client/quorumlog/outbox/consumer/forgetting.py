@@ -15,7 +15,7 @@ from urllib.parse import unquote_to_bytes
 from ... import barrier_batches
 from ...barrier_batches import Call
 from ...databases import Database, Source, transact
-from ...databases.statements import markers
+from ...databases.statements import markers, without_scans
 from ...io import DaemonThread
 from ..connections import use_database
 from ..names import consumer_of, with_consumer
@@ -60,12 +60,13 @@ class Forgetter:
         """Clean the next page, and return whether it had anything to delete."""
 
         async def clean(database: Database) -> tuple[bool, str]:
-            old, cursor = await barrier_batches.find_old(database, self._cursor, self._after_s, PAGE_ROWS)
-            ids = {call: message_id for call in old if (message_id := self._message_id(call))}
-            needed = await _unfinished(database, set(ids.values())) if ids else set()
-            if expired := [call for call, message_id in ids.items() if message_id not in needed]:
-                await database.limit_lock_waits()
-                await barrier_batches.delete(database, expired)
+            async with without_scans(database):
+                old, cursor = await barrier_batches.find_old(database, self._cursor, self._after_s, PAGE_ROWS)
+                ids = {call: message_id for call in old if (message_id := self._message_id(call))}
+                needed = await _unfinished(database, set(ids.values())) if ids else set()
+                if expired := [call for call, message_id in ids.items() if message_id not in needed]:
+                    await database.limit_lock_waits()
+                    await barrier_batches.delete(database, expired)
             return bool(expired), cursor
 
         has_deleted, self._cursor = await transact(database, clean)

@@ -14,7 +14,6 @@ record, and is read again whenever the consumer subscribes.
 from __future__ import annotations
 
 import json
-import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
@@ -38,6 +37,7 @@ from ..names import (
     with_consumer,
     without_consumer,
 )
+from ..payloads import as_stored
 from ..relay.leases import check_table
 from ..relay.partitions import rewind
 from ..table import Message, insert, now_ms, trace_metadata
@@ -51,7 +51,6 @@ _NO_ID: Final = (
     "it has no readable message_id, so its duplicates cannot be recognized. Let its producer set one, or name"
     " the header that has it with id_header"
 )
-_NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 
 Columns: TypeAlias = dict[str, str | int]
 
@@ -120,7 +119,10 @@ class Inbox(NamedTuple):
             if problem := record.problem or ("" if record.id else _NO_ID):
                 raise ValueError(problem)
             details = metadata._replace(
-                reversible=bool(self.reverse), tombstone=not record.body, url=self.url
+                reversible=bool(self.reverse),
+                tombstone=not record.body,
+                verbatim=record.body.isascii() and b"\\u" in record.body,
+                url=self.url,
             )
             check_back = details._replace(received="" if self.url else _as_received(record, row)).added_to("")
             if len(check_back) > _METADATA_BYTES_MAX:
@@ -255,7 +257,7 @@ def _payload(record: Record) -> str:
         json.loads(text, parse_int=str)  # `int` refuses very long numbers
     except (ValueError, RecursionError):
         raise ValueError("its payload is not JSON in UTF-8") from None
-    return text if text.isascii() else _NON_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+    return as_stored(text)
 
 
 def _unreadable(row: Columns, body: bytes, problem: str) -> list[Columns]:

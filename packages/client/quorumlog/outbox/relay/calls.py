@@ -14,6 +14,7 @@ from ...http import HttpClient
 from ...io import LoopIo
 from ...nodes import message_of
 from ..brokers.interface import Transport
+from ..payloads import as_sent
 from ..results import SUCCESS, AttemptResult, Verdict, failed
 from ..reversals import describe, reversal_headers
 from ..table import ASKING, REVERSING, WAITING, Message
@@ -43,7 +44,7 @@ class Calls(Transport):
             missing = "check_back" if message.state == ASKING else "reverse"
             return failed(f"it needs `{missing}`, which its consumer no longer has", was_sent=False)
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
-        body = "" if method == "GET" else message.payload
+        body = "" if method == "GET" else as_sent(message)
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
         headers = with_trace(self._credentials.headers_for(url), message.trace)
         if message.state == REVERSING:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 import time
 from collections.abc import Collection, Hashable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final, Self, TypeAlias
 
@@ -23,6 +22,7 @@ from ...tls import ClientTls, File, TlsFiles
 from ..brokers import Brokers
 from ..connections import use_database
 from ..results import SUCCESS, AttemptResult, Verdict
+from ..signals import until_signal
 from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message, printable
 from ..throttled_log import ThrottledLog, first_line
 from .credentials import Credentials
@@ -169,15 +169,7 @@ class Relay:
 
     def serve(self) -> None:
         """Run on a new event loop until SIGINT or SIGTERM, and then finish the deliveries in flight."""
-
-        async def serve() -> None:
-            stopped = asyncio.Event()
-            with suppress(RuntimeError):  # on Windows, where an interrupt ends the process at once
-                for number in (signal.SIGINT, signal.SIGTERM):
-                    asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-            await self.run(stopped)
-
-        asyncio.run(serve())
+        asyncio.run(until_signal(self.run))
 
     async def run(self, stopped: asyncio.Event) -> None:
         """Deliver messages until the event `stopped` is set, and then finish the deliveries in flight.

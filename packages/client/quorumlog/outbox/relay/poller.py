@@ -236,8 +236,11 @@ async def _transact(database: Database, body: Callable[[Database], Awaitable[Res
         await database.limit_lock_waits()
         if database.is_postgres:
             # An outbox is usually empty, and its statistics say so. The planner would then sort a whole
-            # backlog for each page, instead of reading an index in order.
-            await database.select("SELECT set_config('enable_sort', 'off', true)")
+            # backlog for each page, or scan it for a list of rows, instead of reading an index.
+            await database.select(
+                "SELECT set_config('enable_sort', 'off', true),"
+                " set_config('enable_seqscan', 'off', true) AS scans"
+            )
         try:
             return await body(database)
         except RowExists as error:  # `transact` would retry it, but a relay inserts nothing

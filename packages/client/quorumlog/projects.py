@@ -1,0 +1,85 @@
+"""Imports a service's own code for a command, and prepares its framework as `manage.py` or `flask` would."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import sysconfig
+from functools import reduce
+from importlib import import_module
+from pathlib import PurePath
+from traceback import walk_tb
+from typing import Any, Final
+
+from ._protocol.redaction import redact
+from .databases import Source, check_source
+from .databases.scopes import current_application
+
+HELP: Final = "For Django, set DJANGO_SETTINGS_MODULE. For Flask-SQLAlchemy, set FLASK_APP, as for `flask`."
+
+_LIBRARIES: Final = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+
+
+def import_object(name: str) -> Any:
+    """Import what MODULE:NAME names, the way WSGI servers do. Raises whatever the service's code raises.
+
+    Django is set up first if DJANGO_SETTINGS_MODULE is set. If FLASK_APP is, the caller stays in a context of
+    that application for good.
+    """
+    module, _, path = name.partition(":")
+    if not module or not path:
+        raise ValueError("not like MODULE:NAME")
+    sys.path.insert(0, "")  # the current directory, where the service is
+    _set_up_django()
+    _enter_flask()
+    imported = import_module(module)
+    _set_up_django()  # the module may have set the variable, as those for Celery do
+    _enable_own_loggers()
+    return reduce(getattr, path.split("."), imported)
+
+
+def load_source(name: str) -> Source:
+    """Import a database that is named as MODULE:NAME. Raises ValueError, which says what is wrong."""
+    try:
+        source = import_object(name)
+        check_source(source)
+    except (Exception, SystemExit) as error:
+        raise ValueError(describe_mistake(error)) from error
+    return source
+
+
+def describe_mistake(error: BaseException) -> str:
+    """Return an exception in one line, with its place in the service's code, and advice if there is any."""
+    while type(error).__name__ == "NoAppException" and error.__context__:  # Flask's text is a traceback
+        error = error.__context__
+    kind, text = type(error).__name__, redact(str(error).partition("\n")[0])
+    if kind == "AppRegistryNotReady":
+        return f"{text} Set DJANGO_SETTINGS_MODULE to the project's settings, such as shop.settings"
+    if text.startswith("Working outside of application context"):
+        return f"{text} Set FLASK_APP to the application or its factory, such as shop or shop:create_app"
+    places = [
+        f" ({PurePath(frame.f_code.co_filename).name}:{line})"
+        for frame, line in walk_tb(error.__traceback__)
+        if not frame.f_code.co_filename.startswith(_LIBRARIES)
+        and not frame.f_globals.get("__name__", "").startswith(("quorumlog", "__main__"))
+    ]
+    is_clear = text and not places and isinstance(error, ImportError | AttributeError | ValueError)
+    return text if is_clear else f"{kind}: {text}{places[-1] if places else ''}"
+
+
+def _set_up_django() -> None:
+    if os.environ.get("DJANGO_SETTINGS_MODULE") and not import_module("django.apps").apps.ready:
+        import_module("django").setup()
+
+
+def _enter_flask() -> None:
+    if (name := os.environ.get("FLASK_APP")) and current_application() is None:
+        import_module("flask.cli").ScriptInfo(name, set_debug_flag=False).load_app().app_context().push()
+
+
+def _enable_own_loggers() -> None:
+    """By default `dictConfig`, and so Django's LOGGING, disables the loggers that a command has by then."""
+    for name in [*logging.root.manager.loggerDict]:
+        if name.partition(".")[0] == "quorumlog":
+            logging.getLogger(name).disabled = False

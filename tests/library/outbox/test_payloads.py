@@ -1,0 +1,45 @@
+"""A received payload reaches a participant as it was sent, or smaller."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quorumlog.outbox.metadata import Metadata
+from quorumlog.outbox.payloads import as_sent, as_stored
+from tests.library.outbox.scripted_broker import account, consume, record
+
+__all__ = ["account"]
+
+PIECES = [
+    "д",
+    "😀",
+    "a",
+    r"\\",
+    "u0434",
+    r"\u0434",
+    r"\u0022",
+    r"\ud83d",
+    r"\ude00",
+    r"\uD83D",
+    r"\n",
+    "\x7f",
+]
+
+
+@given(st.lists(st.sampled_from(PIECES)))
+def test_the_value_stays_and_the_text_does_not_grow(pieces):
+    text = f'"{"".join(pieces)}"'
+    sent = as_sent(SimpleNamespace(id="m@account", payload=as_stored(text), metadata=Metadata()))
+    assert json.loads(sent) == json.loads(text) and len(sent.encode()) <= len(text.encode())
+
+
+async def test_a_participant_and_the_compensation_get_the_bytes_of_the_record(account, endpoints):
+    bodies = ['{"a":  "да 中 😀 \\\\u0434"}', r'["\u0434\u0430"]']
+    endpoints.answer = lambda request: (409 if request.path == "/pay" else 200, "")
+    account.url = endpoints.url
+    await consume(account, *(record(number, body=body.encode()) for number, body in enumerate(bodies)))
+    assert endpoints.bodies("/pay") == endpoints.bodies("/cancel") == bodies
