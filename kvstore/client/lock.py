@@ -8,6 +8,9 @@ A client reads the queue within a write: first the one that puts its key, and af
 nothing. Unlike a read, a write waits until the current ack policy is met for the deletion of the earlier
 keys. Otherwise a failover to another site could bring back the previous holder.
 
+A client that does not wait puts its key only if the queue is empty. Otherwise the key of one that is about to
+give up could turn away the next, although the lock is free by then.
+
 A lock alone protects nothing. Its holder may be paused for a minute right before it writes: meanwhile its
 lease expires, somebody else takes the lock, and then both write. Therefore each holder has a *fencing token*,
 which is larger than those of all earlier holders. Send it with every write, and have the receiver reject a
@@ -36,13 +39,14 @@ from kvstore.printable import printable
 
 
 class LockTimeout(Unavailable):
-    """The lock was not acquired within the timeout. This client neither holds it nor waits for it any
-    more."""
+    """Others had the lock for the whole timeout, which may be 0. This client neither holds it nor waits for
+    it any more."""
 
     fault: ClassVar[Fault] = "nobody"
 
     def __init__(self, name: bytes, limit: str) -> None:
-        super().__init__(f"others have {_text(name)}, and kept it for {limit}", code="DEADLINE_EXCEEDED")
+        kept = f", and kept it for {limit}" if limit else ""
+        super().__init__(f"others have {_text(name)}{kept}", code="DEADLINE_EXCEEDED")
 
     def __str__(self) -> str:
         return self.message
@@ -64,7 +68,7 @@ class Lock:
         timeout_s: float | None = None,
         lease_file: str | os.PathLike[str] | None = None,
     ) -> None:
-        if timeout_s is not None:
+        if timeout_s is not None and timeout_s != 0:
             check_seconds("timeout_s", timeout_s)
         self._client = client
         self._timeout_s = timeout_s
@@ -116,7 +120,7 @@ class Lock:
         return self
 
     async def _acquire_in_time(self) -> None:
-        waiting = asyncio.timeout(self._timeout_s)
+        waiting = asyncio.timeout(self._timeout_s or None)  # with 0, each request has its own timeout
         try:
             async with waiting:
                 await self._acquire_key()
@@ -136,7 +140,7 @@ class Lock:
             if self._lease_file is not None:
                 self._lease_file.write(lease.id)
             self.key = self._prefix + b"%x" % lease.id
-            found = await self._enqueue()
+            found = await (self._take_if_free() if self._timeout_s == 0 else self._enqueue())
             while previous := self._previous(found):
                 self._has_seen_others = True
                 await self._wait_for_deletion(previous, found.header.revision)
@@ -183,6 +187,18 @@ class Lock:
         """Put our key, and read it and the one before it."""
         put = Put(self.key, self._value, lease=self._lease.id)
         written = await self._client.txn(self._if_missing(put, self._last_two()))
+        self.token = written.header.revision
+        return written
+
+    async def _take_if_free(self) -> TxnResult:
+        """Put our key if there is no other, and read it. Otherwise raise LockTimeout."""
+        low, end = prefix_range(self._prefix)
+        put = Put(self.key, self._value, lease=self._lease.id)
+        is_free = Compare("VERSION", low, "=", 0, range_end=end)
+        written = await self._client.txn(Txn().when(is_free).then(put, self._last_two()))
+        if not written.succeeded:
+            await self._check_oldest()
+            raise LockTimeout(self._prefix[:-1], "")
         self.token = written.header.revision
         return written
 

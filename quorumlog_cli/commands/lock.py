@@ -9,7 +9,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog_cli.commands.program import Interrupts, check_program
-from quorumlog_cli.console.arguments import CommandParser, add_command, whole_seconds
+from quorumlog_cli.console.arguments import CommandParser, add_command, wait_s, whole_seconds
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import run
@@ -30,6 +30,9 @@ With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock whe
 in its environment, as QUORUMLOG_LOCK_TOKEN. If this command is interrupted or loses the lock, or a signal
 ends PROGRAM, it first ends PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
 
+--wait limits the wait for the lock, and --timeout only each request. If others keep the lock, the exit status
+is 5. If the cluster is unavailable, it is 3 or 4. PROGRAM is not run in either case.
+
 The token of each holder is larger than those of all holders before. Send it with every write to other
 systems, and let them reject smaller ones: a holder may be paused, and resume after somebody else has taken
 the lock.
@@ -38,6 +41,7 @@ the lock.
 _LOCK_EXAMPLES = """\
 examples:
   quorumlog lock backup -- ./backup.sh           never two at a time
+  quorumlog lock backup --wait 0 -- ./backup.sh  skip it if it still runs
   quorumlog lock backup --ttl 60                 if this holder dies, others wait for up to a minute
 """
 
@@ -75,6 +79,13 @@ def add_arguments(subparsers: Any) -> None:
             metavar="SECONDS",
             help="TTL of the lease: how long others wait if this holder dies (default: 10)",
         )
+        parser.add_argument(
+            "--wait",
+            type=wait_s,
+            metavar="TIME",
+            help="exit with status 5 if others are still ahead after this time; 0 does not wait (default: "
+            "wait forever)",
+        )
         return parser
 
     command(
@@ -106,6 +117,8 @@ def run_elect(args: argparse.Namespace) -> Exit:
         return _hold(args, os.fsencode(args.value or ""))
     if args.value is not None or args.program:
         raise UsageError("--listen takes neither VALUE nor a program: it does not campaign")
+    if args.wait is not None:
+        raise UsageError("--listen and --wait exclude each other")
 
     async def action(client: Client, output: Output) -> Exit:
         async with aclosing(client.watch_leader(os.fsencode(args.name))) as leaders:
@@ -123,9 +136,19 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
         raise UsageError("--ttl must be at least 1")
 
     async def action(client: Client, output: Output) -> Exit:
+        from kvstore.client import LockTimeout
+
+        try:
+            return await hold(client, output)
+        except LockTimeout as error:
+            complain(f"quorumlog {args.command}", str(error))
+            return Exit.NEGATIVE
+
+    async def hold(client: Client, output: Output) -> Exit:
+        lock = client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl, timeout_s=args.wait)
         notice = _say_later(f"quorumlog {args.command}", "waiting: others were first, or no leader answers")
         with Interrupts() as interrupts:
-            async with client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl) as held:
+            async with lock as held:
                 notice.cancel()
                 if args.program:
                     prefix = b"QUORUMLOG_" + args.command.upper().encode()

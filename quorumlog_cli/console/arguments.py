@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, Final, NoReturn
 
 from kvstore.text import durations
@@ -314,6 +314,17 @@ def duration_s(text: str) -> float:
             "500ms or 2m"
         )
     return seconds
+
+
+def wait_s(text: str) -> float:
+    """Parse a duration that may also be 0."""
+    with suppress(ValueError):
+        if durations.duration_s(text, plain_s=1.0) == 0:
+            return 0.0
+    try:
+        return duration_s(text)
+    except argparse.ArgumentTypeError as error:
+        raise argparse.ArgumentTypeError(f"{error}, or 0 for no wait") from None
 
 
 def count(text: str) -> int:

@@ -31,7 +31,7 @@ class Exit(IntEnum):
     UNKNOWN = 4
     """A write was sent and its outcome is unknown."""
     NEGATIVE = 5
-    """The answer is no. Only the options --fail-if-... ask for this status."""
+    """The answer is no. Only the options --fail-if-... and `lock --wait` ask for this status."""
     AFTERWARDS = 6
     """The request was carried out, but something after it failed, such as the output."""
     UNMET = 7
@@ -48,7 +48,7 @@ exit status:
   2  bad argument or unreadable input: nothing was sent
   3  unavailable (no endpoint reachable, no leader, no majority): nothing was applied, safe to retry
   4  outcome unknown: a write was sent, and may or may not be applied
-  5  the answer is no (only with --fail-if-missing, --fail-if-false, --fail-if-silent)
+  5  the answer is no (only with --fail-if-missing, --fail-if-false, --fail-if-silent, lock --wait)
   6  the request succeeded, but a later step failed (e.g. the output could not be written)
   7  committed, but the ack policy was not met in time, or that is unknown: do not retry the write
   130 interrupted, 141 the output was closed by its reader

@@ -16,6 +16,7 @@ from quorumlog_cli.commands import lock
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.main import main
 from tests.cli.helpers import assert_one_line, ok, quorumlog
+from tests.support.endpoints import refusing_endpoint
 
 
 def test_the_life_of_a_lease(etcd: str, key: str) -> None:
@@ -45,6 +46,19 @@ def test_a_lock_around_a_program(etcd: str, key: str) -> None:
     with SyncClient(etcd) as client:
         assert not client.get_prefix(key).kvs
     assert_one_line(quorumlog("lock", key, "--", "no-such-program", endpoints=etcd), 2, "no-such-program")
+
+
+def test_the_status_tells_why_a_job_was_skipped(etcd: str, key: str) -> None:
+    job = ("lock", key, "--wait", "0", "--", "sh", "-c")
+    assert ok(quorumlog(*job, "echo ran", endpoints=etcd)) == "ran\n"
+    assert_one_line(quorumlog(*job, "exit 5", endpoints=etcd), 6, "ended with status 5")
+    with SyncClient(etcd) as client, client.lock(key):
+        skipped = quorumlog(*job, "echo ran", endpoints=etcd)
+    assert_one_line(skipped, 5, "others have")
+    assert not skipped.stdout
+    with refusing_endpoint() as dead:
+        assert_one_line(quorumlog(*job, "echo ran", endpoints=dead), 3, "cannot reach")
+    assert_one_line(quorumlog("lock", key, "--wait", "soon"), 2, "or 0 for no wait")
 
 
 def test_a_user_at_a_terminal_is_told_why_the_lock_waits(

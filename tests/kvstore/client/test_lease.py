@@ -14,6 +14,7 @@ from kvstore.client import (
     LeaseLost,
     Lock,
     LockTimeout,
+    OutcomeUnknown,
     RequestRefused,
     SyncClient,
     SyncLock,
@@ -464,6 +465,38 @@ async def test_a_lock_says_that_no_server_answers_in_time(key: str) -> None:
         with pytest.raises(Unavailable, match=r"no answer within 0\.05 s, perhaps the cluster has no quorum"):
             async with client.lock(key, timeout_s=0.05):
                 pass
+
+
+async def test_of_those_that_do_not_wait_one_gets_the_lock(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client, AsyncExitStack() as stack:
+        locks = [client.lock(key, timeout_s=0) for _ in range(5)]
+        found = await asyncio.gather(*map(stack.enter_async_context, locks), return_exceptions=True)
+        (holder,) = (each for each in found if not isinstance(each, LockTimeout))
+        assert isinstance(holder, Lock) and holder.is_held
+        assert [(kv.key, kv.create_revision) for kv in await client.get_prefix(key)] == [
+            (holder.key, holder.token)
+        ]
+        assert {lock.lease_id for lock in locks} & set(await client.lease_list()) == {holder.lease_id}
+
+
+def test_a_failed_try_never_joins_the_queue(endpoint: str, key: str) -> None:
+    with SyncClient(endpoint) as client:
+        with client.lock(key) as first, pytest.raises(LockTimeout, match=r"^others have [^,]*$"):
+            client.lock(key, timeout_s=0).__enter__()
+        with client.elect(key, "me", timeout_s=0) as second:
+            events = client.watch_prefix(key, start_revision=first.token)
+            assert [next(events).kv.key for _ in range(3)] == [first.key, first.key, second.key]
+
+
+async def test_a_try_does_not_take_a_fault_for_a_holder(endpoint: str, key: str) -> None:
+    async with Client(endpoint) as client:
+        await client.put(key + "/permanent")
+        with pytest.raises(RequestRefused, match="which has no lease"):
+            await client.lock(key, timeout_s=0).__aenter__()
+    async with ScriptedServer(never) as server, Client(server.endpoint, timeout_s=0.05) as client:
+        with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
+            await client.lock(key, timeout_s=0).__aenter__()
+        assert caught.type is not LockTimeout
 
 
 def test_locks_and_elections_without_asyncio(endpoint: str, key: str) -> None:
