@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -21,6 +22,23 @@ class Closed(RuntimeError):
         super().__init__("the client is closed")
 
 
+def _new_loop(*, is_greenlet: bool) -> asyncio.AbstractEventLoop:
+    """Return an event loop for this thread: uvloop's, which saves a third of a call's CPU time, if that is
+    installed and safe.
+
+    Under gevent, a thread is a greenlet, and uvloop would block all others. If a standard stream is closed,
+    the loop would get its descriptor, and libuv aborts the process rather than close that.
+    """
+    if not is_greenlet:
+        with suppress(ImportError, OSError):
+            import uvloop
+
+            for standard_stream in range(3):
+                os.fstat(standard_stream)
+            return uvloop.new_event_loop()
+    return asyncio.new_event_loop()
+
+
 class LoopThread:
     """A thread with an event loop, on which a client is open."""
 
@@ -33,13 +51,17 @@ class LoopThread:
         self._lock = threading.RLock()
         """Keeps work from being submitted after the event loop has ended, when it would never complete."""
         self._is_program_ending = False
-        self._thread = threading.Thread(target=self._main, name="quorumlog client", daemon=True)
+        self._thread = threading.Thread(
+            target=self._main, args=(threading.get_native_id(),), name="quorumlog client", daemon=True
+        )
         self._thread.start()
         self._begun.result()
 
-    def _main(self) -> None:
+    def _main(self, starter_id: int) -> None:
+        is_greenlet = threading.get_native_id() == starter_id
         try:
-            asyncio.run(self._serve())
+            with asyncio.Runner(loop_factory=lambda: _new_loop(is_greenlet=is_greenlet)) as runner:
+                runner.run(self._serve())
         except Exception as error:
             if self._begun.done():
                 raise

@@ -73,6 +73,49 @@ def test_a_program_has_its_standard_error_for_itself(etcd: str, key: str, librar
     assert done.stdout.startswith(output)
 
 
+CALLS = """
+import os, sys, threading
+from kvstore.client import SyncClient
+
+key = sys.argv[2]
+with SyncClient(sys.argv[1]) as client, client.lock(key) as lock:
+    writers = [threading.Thread(target=client.put, args=(f"{key}-{number}",)) for number in range(4)]
+    for writer in writers:
+        writer.start()
+    for writer in writers:
+        writer.join()
+    if not os.fork():
+        client.put(key + "-child")
+        client.close()
+        os._exit(0)
+    os.wait()
+    lock.check()
+    print(len(client.get_prefix(key + "-")), type(client._running._loop).__module__.partition(".")[0])
+"""
+
+
+@pytest.mark.parametrize(
+    ("prelude", "loop"),
+    [
+        ("", "uvloop"),
+        ("import sys; sys.modules['uvloop'] = None", "asyncio"),
+        ("import os; os.close(0)", "asyncio"),
+        ("from gevent import monkey; monkey.patch_all()", "asyncio"),
+        ("from gevent import monkey; monkey.patch_all(thread=False)", "uvloop"),
+    ],
+    ids=["plain", "without-uvloop", "closed-stdin", "gevent", "gevent-with-real-threads"],
+)
+def test_threads_and_a_fork_share_a_client(etcd: str, key: str, prelude: str, loop: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + CALLS, etcd, key],
+        env={**os.environ, "NGRPC": "", "PYTHONPATH": os.getcwd()},
+        capture_output=True,
+        text=True,
+        timeout=30,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, f"5 {loop}\n", "")
+
+
 WATCHING = """
 import sys, threading
 from kvstore.client import SyncClient
