@@ -11,6 +11,11 @@ from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Generic, TypeVar
 
+try:
+    from uvloop import new_event_loop as _new_fast_loop
+except ImportError:
+    from asyncio import new_event_loop as _new_fast_loop  # type: ignore[assignment]
+
 Result = TypeVar("Result")
 Item = TypeVar("Item")
 
@@ -30,12 +35,10 @@ def _new_loop(*, is_greenlet: bool) -> asyncio.AbstractEventLoop:
     the loop would get its descriptor, and libuv aborts the process rather than close that.
     """
     if not is_greenlet:
-        with suppress(ImportError, OSError):
-            import uvloop
-
+        with suppress(OSError):
             for standard_stream in range(3):
                 os.fstat(standard_stream)
-            return uvloop.new_event_loop()
+            return _new_fast_loop()
     return asyncio.new_event_loop()
 
 

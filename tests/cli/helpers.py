@@ -21,7 +21,7 @@ from typing import IO, Any
 from quorumlog_cli.main import main
 
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["tests.cli.helpers", "kvstore.client", "quorumlog_cli.tx.client", "raft"])
+FORKS.set_forkserver_preload(["tests.cli.helpers", "kvstore.client.sync", "quorumlog_cli.tx.client", "raft"])
 
 COMMAND_TIMEOUT_S = 60
 """This limit only ends commands that hang. All commands have shorter time limits of their own."""

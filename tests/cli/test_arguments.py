@@ -251,8 +251,9 @@ def test_help_and_usage_errors_do_not_import_grpc_or_the_server() -> None:
 
 def test_the_client_does_not_import_the_server() -> None:
     script = (
-        "import sys, kvstore.client\n"
-        "loaded = {'raft', 'plyvel', 'uvloop', 'kvstore.store'} & set(sys.modules)\n"
+        "import sys\n"
+        "from kvstore.client import *\n"
+        "loaded = {'raft', 'plyvel', 'kvstore.store'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {loaded}' if loaded else 0)\n"
     )
     finished = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)

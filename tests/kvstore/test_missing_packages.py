@@ -13,7 +13,7 @@ import pytest
 WITHOUT = "import sys; sys.modules.update(plyvel=None, plyvel_next=None, uvloop=None); import "
 
 
-@pytest.mark.parametrize("module", ["raft", "kvstore.client"])
+@pytest.mark.parametrize("module", ["raft", "kvstore.client.sync"])
 def test_import(module: str) -> None:
     finished = subprocess.run([sys.executable, "-c", WITHOUT + module], stderr=subprocess.PIPE, text=True)
     assert finished.returncode == 0, finished.stderr

@@ -116,6 +116,32 @@ def test_threads_and_a_fork_share_a_client(etcd: str, key: str, prelude: str, lo
     assert (done.returncode, done.stdout, done.stderr) == (0, f"5 {loop}\n", "")
 
 
+IMPORTS = """
+import sys
+from contextlib import suppress
+from kvstore.client import ClientError, SyncClient
+
+key, known = sys.argv[2], set(sys.modules)
+with SyncClient(sys.argv[1].replace("127.0.0.1", "localhost")) as client:
+    with client.lock(key), client.service_register("imports", "a:1"):
+        client.undo(client.put(key, ttl_s=60).header.revision)
+    next(client.history(key)), next(client.follow_prefix(key)), client.member_list(unstarted_name="a")
+    with suppress(ClientError):
+        client.ack_status_all(), client.get(key, revision=2**62)
+print(*set(sys.modules) - known)
+"""
+
+
+def test_its_thread_imports_nothing_that_a_fork_could_interrupt(etcd: str, key: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", IMPORTS, etcd, key],
+        env={**os.environ, "NGRPC": "", "PYTHONPATH": os.getcwd()},
+        capture_output=True,
+        text=True,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "\n", "")
+
+
 WATCHING = """
 import sys, threading
 from kvstore.client import SyncClient
