@@ -497,11 +497,14 @@ class Barrier:
         prefix = step_rows.generation_prefix(self._branch_id)
         found = await database.select(
             "SELECT branch_id, op, reason, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
-            f" WHERE gid = ? AND created_unix_s < ? AND branch_id {'' if prefix else 'NOT'} LIKE ?"
-            " ORDER BY (branch_id LIKE ?) DESC, created_unix_s DESC, branch_id DESC LIMIT ?",
-            *(self._gid, self._list_before_unix_s, f"{prefix or 'g'}%", f"{self._branch_id}%"),
+            " WHERE gid = ? AND created_unix_s < ? ORDER BY (branch_id LIKE ?) DESC,"
+            f" (branch_id {'' if prefix else 'NOT'} LIKE ?) DESC,"
+            " created_unix_s DESC, branch_id DESC LIMIT ?",
+            *(self._gid, self._list_before_unix_s, f"{self._branch_id}%", f"{prefix or 'g'}%"),
             step_rows.ROWS_MAX,
         )
+        generation = step_rows.generation_of(self._branch_id)
+        found = [row for row in found if step_rows.generation_of(row[0]) >= generation]
         undone = {branch_id for branch_id, op, _, _ in found if op == "compensate"}
         steps = {
             step_rows.StepRow(

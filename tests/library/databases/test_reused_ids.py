@@ -34,7 +34,8 @@ def test_the_steps_of_a_workflow_are_listed(way: Way) -> None:
     for branch_id, op in ("01", "action"), ("02", "action"), ("02", "compensate"), ("g1-01", "action"):
         call(branch_id, op)
     later = {LIST_PARAMETER: str(int(time.time()) + 60)}
-    for branch_id, expected in ("03", {"01": "done", "02": "undone"}), ("g1-02", {"g1-01": "done"}):
+    second = {"g1-01": "done"}
+    for branch_id, expected in ("03", {"01": "done", "02": "undone", **second}), ("g1-02", second):
         rows = listed_in(json.loads(call(branch_id, **later).body)["message"])
         assert set(rows) == {(state, "0123abcd", "pay", each) for each, state in expected.items()}
     assert call("03", **{LIST_PARAMETER: "1"}).status == 200

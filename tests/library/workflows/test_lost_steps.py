@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from quorumlog import Run
+from quorumlog import Refused, Run
 from quorumlog._protocol import holds, step_rows
 from quorumlog.http import Reply
 from quorumlog.workflows.calls.requests import Call
@@ -193,6 +193,53 @@ async def test_a_new_message_is_not_taken_for_a_lost_one(world: World, shop: Sho
     await act(world, "accept?")
     await assert_held(world, account, holds.OTHER_END)
     assert shop.ledger == ["first", "lost", "new"]
+
+
+@with_barriers
+@virtually
+async def test_the_steps_of_a_later_generation_count_as_lost(world: World, shop: Shop) -> None:
+    async def order(run: Run, generation: int = 0) -> None:
+        if generation == 2:
+            return await shop.book(run, "ship")
+        if generation == 0:
+            await shop.book(run, "charge")
+            try:
+                await run.receive("approval", timeout_s=10)
+            except TimeoutError:
+                return await run.step(shop.do, None, "refund")
+        await run.continue_as_new(generation + 1)
+
+    await restore_after(approve, world, order)
+    await assert_held(world, order, "Its journal lacks the steps g2-01 ")
+    await approve(world)
+    await act(world, "rerun?step=approval")
+    assert await outcome(world, order) is None
+    assert shop.ledger == ["charge", "ship"]
+
+
+@virtually
+async def test_a_moved_step_that_an_operator_has_named_is_rolled_back(world: World, shop: Shop) -> None:
+    def release(*steps: str):
+        async def order(run: Run) -> None:
+            await shop.book(run, "reserve")
+            await run.receive("approval")
+            for step in steps:
+                await shop.book(run, step)
+            if steps[0] == "pack":
+                raise Refused("out of stock")
+
+        return order
+
+    await restore_after(approve, world, release("charge", "pack"))
+    await approve(world)
+    order = release("pack", "charge")
+    for step in "03", "04":
+        await assert_held(world, order, f"{holds.OTHER_STEP}: step {step}")
+        await act(world, f"done?step={step}")
+    await assert_held(world, order, holds.ROLLBACK_HELD)
+    await act(world, "release?")
+    assert (await outcome(world, order)).startswith("rolled back")
+    assert shop.ledger[3:] == ["undo charge", "undo pack", "undo reserve"]
 
 
 @virtually

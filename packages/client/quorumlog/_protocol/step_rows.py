@@ -22,7 +22,7 @@ ONLY_LIST_PARAMETER: Final = "quorumlog_only_list"
 """1 if it must not proceed even then."""
 
 ROWS_MAX: Final = 500
-"""A list has the rows of the call's own step, and the newest of the others."""
+"""A list has the rows of the call's own step, then the newest of its generation, then those of later ones."""
 
 _TAG_CHARACTERS: Final = 8
 _LABEL: Final = re.compile(r"([0-9a-f]{8})(?::([\w.-]{0,24}))?", re.ASCII)
@@ -69,6 +69,11 @@ def label_in(column: str) -> tuple[str, str]:
 def generation_prefix(branch_id: str) -> str:
     """Return how the ids begin that a workflow uses until it next continues as new; "" in its first run."""
     return found[0] if (found := _GENERATION.match(branch_id)) else ""
+
+
+def generation_of(branch_id: str) -> int:
+    """Return how often the workflow had continued as new before this step."""
+    return int(generation_prefix(branch_id).strip("g-") or 0)
 
 
 def listing(rows: Iterable[StepRow]) -> str:

@@ -251,7 +251,7 @@ class Execution(ExecutionState):
         if self.redelivery.earlier_digest:  # the new journal would not say so
             raise self.redelivery.held("it cannot continue as new")
         self.comparison.check_output(request.arguments, "continue_as_new")
-        self.lost_steps.check_end()
+        self.lost_steps.check_end(continues=True)
         replay = self.replay
         self._drain()  # the losers of a race
         await self._end_steps_under_lock()

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable
+from math import inf
 from typing import Any, Final, Protocol
 
 from ..._protocol import holds, step_rows
@@ -26,6 +27,7 @@ from ..._protocol.redaction import redact
 from ..._protocol.state import ROLLBACK
 from ..._protocol.step_rows import StepRow
 from ...errors import Refused
+from ..journal.connection import Answer
 from ..journal.journal import Journal
 from ..replay.identity import step_name
 from ..replay.replay import Replay
@@ -44,6 +46,7 @@ _RUN_SUFFIX: Final = re.compile(r"(?:-r(\d+))?(?:=[0-9a-f]+)?$")
 
 class _Execution(Protocol):
     gid: str
+    claimed: Answer
     replay: Replay
     journal: Journal
     health: Health
@@ -62,6 +65,8 @@ class LostSteps:
         self._before_unix_s = before_unix_s
         self._rows: dict[tuple[str, str], StepRow] = {}
         """All that were listed, by their branch ids and tags."""
+        self._followed: set[StepRow] = set()
+        """Those of them that the journal has."""
         self._listing: dict[str, dict[str, str]] = {}
         """The parameters of the steps whose current call asks for a list."""
         self._branch_ids: dict[str, str] = {}
@@ -178,7 +183,8 @@ class LostSteps:
 
     def _lost(self) -> list[StepRow]:
         """Return the listed rows for which the journal has no step."""
-        lost = [row for row in self._rows.values() if not self._is_in_journal(row)]
+        self._followed |= {row for row in {*self._rows.values()} - self._followed if self._is_in_journal(row)}
+        lost = sorted({*self._rows.values()} - self._followed, key=lambda row: (row.branch_id, row.tag))
         operations = self._execution.replay.operations
         for step_id, op in self._execution.actions.completions if lost else ():
             if op == "action" and step_id in operations:
@@ -186,9 +192,10 @@ class LostSteps:
                 meant = [row for row in done if row.tag == tag] or [
                     r for r in done if _position(r) == step_id
                 ]
-                if meant and not self._own_row(operations[step_id], self._rows.values()):
+                own = self._own_row(operations[step_id], self._rows.values())
+                if meant and not (own and own.state == "done"):  # its compensation adds one that is undone
                     lost.remove(meant[0])
-        return sorted(lost, key=lambda row: row.branch_id)
+        return lost
 
     def _is_in_journal(self, row: StepRow) -> bool:
         execution, step_id = self._execution, _position(row)
@@ -245,9 +252,12 @@ class LostSteps:
                 f" should run, use `{tx_command('accept', gid, options='--reason TEXT')}`{self._or_stop()}"
             )
 
-    def check_end(self) -> None:
-        """Raise Held if the function has ended without coming to its lost steps."""
-        if not self._may_end and self.are_known:
+    def check_end(self, *, continues: bool = False) -> None:
+        """Raise Held if the function has ended without coming to its lost steps. If it `continues` as new, it
+        may yet come to those of later generations."""
+        next_generation = self._execution.claimed.get("generation", 0) + 1 if continues else inf
+        generations = (step_rows.generation_of(row.branch_id) for row in self._lost())
+        if not self._may_end and min(generations, default=inf) < next_generation:
             raise self._held_end("it would end without them")
 
     def check_rollback(self) -> None:
