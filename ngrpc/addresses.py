@@ -127,11 +127,10 @@ async def resolve_endpoint(endpoint: HostPort | str) -> list[HostPort | str]:
     if isinstance(endpoint, str):
         return [endpoint]
     try:
-        # A numeric address needs no resolver, and so no other thread. As bytes, it needs no IDNA tables.
-        with contextlib.suppress(socket.gaierror):
-            host = endpoint.host.encode()
-            socket.getaddrinfo(host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-            return [endpoint]
+        # A numeric address needs no resolver, and so no other thread.
+        socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return [endpoint]
+    except socket.gaierror:
         found = await names.look_up(endpoint.host, endpoint.port)
     except UnicodeError as error:  # an invalid name, such as "a..b"
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from error

@@ -25,7 +25,7 @@ PARTS = ["ack_policy", "auth", "history", "lease", "lock", "service", "sync", "u
 UNUSED = {
     *(f"kvstore.client.{part}" for part in PARTS),
     *("raft", "coordinator", "quorumlog", "ngrpc.serving", "ngrpc.tls", "grpc", "uvloop", "psutil"),
-    *("encodings.idna", "hashlib", "json", "shutil", "urllib.parse"),
+    *("hashlib", "json", "shutil", "urllib.parse"),
 }
 FOR_LOCKS = {"kvstore.client.lease", "kvstore.client.lock", "kvstore.client.watch", "psutil", "shutil"}
 
