@@ -57,7 +57,7 @@ def test_every_command_and_option_is_named() -> None:
 
     assert options <= set(re.findall(r"-[\w-]+", text))
     assert not [parser.prog for parser in parsers if f"\n{parser.prog}" not in text]
-    assert "`cluster partition GROUPS`" in text and "quorumlog outbox drop SOURCE ID..." in text
+    assert "`cluster partition GROUPS`" in text and "quorumlog outbox retry SOURCE ID..." in text
 
 
 def test_an_argument_without_help_is_refused() -> None:
