@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator
+from math import inf
 from time import perf_counter
 from typing import TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -32,7 +33,7 @@ QUANTUM_SECONDS = 0.001
 SHORT_SECONDS = 0.02
 """A read that has run for longer than this is a long read. Long reads sleep between their quanta, so that
 together they use half of the loop's time. Other requests need ten or more iterations of the loop, and a
-quantum in each iteration would delay them by as many quanta."""
+quantum in each iteration would delay them by as many quanta. They do not sleep while the member is idle."""
 
 ITERATION_SECONDS = 0.008
 """The approximate time budget of all reads in one iteration of the loop. One quantum per read would be too
@@ -45,7 +46,7 @@ BACKGROUND_QUANTUM_SECONDS_MAX = 0.005
 """A busy loop wakes such work late. Its quanta then grow up to this, so that it keeps its share."""
 
 IDLE_SECONDS = 0.15
-"""After so long without activity, backups and the sweeper stop leaving a share of the loop to clients."""
+"""After so long without activity, long work stops leaving a share of the loop to clients."""
 
 
 class Idleness:
@@ -54,11 +55,12 @@ class Idleness:
     def __init__(self, activity: Callable[[], int]) -> None:
         """`activity` returns a number that changes while clients are served."""
         self._activity = activity
-        self._last: int | None = None
-        self._changed_s = 0.0
+        self._last = activity()
+        self._changed_s = -inf
 
     def is_idle(self, now_s: float) -> bool:
-        """Return whether the calls of the last `IDLE_SECONDS` have seen no activity."""
+        """Return whether the calls of the last `IDLE_SECONDS` have seen no activity. What happened before
+        this object was made does not count, since that includes the request for the work."""
         if (current := self._activity()) != self._last:
             self._last, self._changed_s = current, now_s
         return now_s - self._changed_s >= IDLE_SECONDS
@@ -145,15 +147,16 @@ async def run_in_background(work: Sliced[T], share: float = BACKGROUND_SHARE) ->
         work.close()
 
 
-async def run_sliced(work: Sliced[T]) -> T:
+async def run_sliced(work: Sliced[T], activity: Callable[[], int] | None = None) -> T:
     """Run `work`, yielding to the event loop about every `QUANTUM_SECONDS`. Concurrent reads share a time
-    budget, and long ones are throttled to half of the loop's time."""
+    budget, and long ones are throttled to half of the loop's time, unless `activity` shows `Idleness`."""
     loop = asyncio.get_running_loop()
     scheduler = _schedulers.get(loop)
     if scheduler is None:
         scheduler = _schedulers[loop] = _ReadScheduler()
     began = worked_s = 0.0
     is_long = False
+    idleness = None if activity is None else Idleness(activity)
     try:
         if scheduler.is_spent:
             await scheduler.wait()
@@ -165,7 +168,7 @@ async def run_sliced(work: Sliced[T]) -> T:
                 began = 0.0
                 scheduler.spend(spent_s)
                 worked_s += spent_s
-                if worked_s < SHORT_SECONDS:
+                if worked_s < SHORT_SECONDS or (idleness and idleness.is_idle(perf_counter())):
                     await scheduler.wait()
                 else:
                     scheduler.long_reads += not is_long

@@ -45,7 +45,7 @@ from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.compaction import events_begin, swept_end
 from kvstore.mvcc.deletes import count_deleted
 from kvstore.mvcc.hashing import hash_all, hash_revisions
-from kvstore.mvcc.history import Record, events_after, lookup
+from kvstore.mvcc.history import events_after, lookup
 from kvstore.mvcc.keys import (
     FORMAT,
     FORMAT_WITH_AUTH,
@@ -62,17 +62,20 @@ from kvstore.mvcc.known_keys import load_batch
 from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
+from kvstore.mvcc.scans import ALL, Record
 from kvstore.mvcc.stubs import STUB_MIN, head_of
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.results import DeferredDelete
-from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced, run_in_background, run_sliced
+from kvstore.slices import Sliced, run_in_background, run_sliced
 from kvstore.snapshots import queries
 from kvstore.snapshots.background_hash import BackgroundHash
-from kvstore.snapshots.backup import SnapshotHeader, backup_records, snapshot_end, snapshot_pieces
+from kvstore.snapshots.backup import SnapshotHeader, snapshot_end, snapshot_pieces
 from kvstore.snapshots.checkpoint import CheckpointSource
-from kvstore.snapshots.records import gather_records, pack_records
+from kvstore.snapshots.contents import backup_records
+from kvstore.snapshots.gather import gather_records
+from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.snapshots.source import StateSource
 from kvstore.storage import leveldb, plyvel
@@ -137,6 +140,12 @@ class State(ABC):
         self.format_obstacle: str | None = None
         """Why this member has no space for the newest format; "" if it has, None if that is not known
         (kvstore.tasks.features)."""
+        self.client_activity: Callable[[], int] = lambda: 0
+        """Returns a number that rises while the server serves clients."""
+
+    def activity(self) -> int:
+        """Return a number that changes while this member serves clients, or any member takes writes."""
+        return self.client_activity() + self.applied_index
 
     def _use(self, database: Database) -> None:
         """Make `database` the current state."""
@@ -299,21 +308,15 @@ class State(ABC):
 
         def work(view: SnapshotView) -> Sliced[list[tuple[bytes, bytes]]]:
             found: list[tuple[bytes, bytes]] = []
-            worked = size_bytes = 0
-            items = view.latest_backwards if backwards else view.latest
-            for item in items(LATEST + start, LATEST + stop):
-                if item is None:
-                    yield
-                    continue
-                record, stored = item
-                found.append((record[len(LATEST) :], stored))
-                size_bytes += len(record) - len(LATEST) + len(stored)
-                if len(found) == limit or 0 < bytes_max < size_bytes:
-                    break
-                worked += RECORD_COST_BYTES + len(stored)
-                if worked >= SLICE_BYTES:
-                    worked = 0
-                    yield
+            size_bytes = 0
+            latest = view.latest_backwards if backwards else view.latest
+            for records in latest(LATEST + start, LATEST + stop, limit or ALL):
+                for record, stored in records:
+                    found.append((record[len(LATEST) :], stored))
+                    size_bytes += len(record) - len(LATEST) + len(stored)
+                    if len(found) == limit or 0 < bytes_max < size_bytes:
+                        return found
+                yield
             return found
 
         return await self.read(work)
@@ -544,7 +547,7 @@ class State(ABC):
         while True:
             try:
                 with _Reading(self) as view:
-                    return await run_sliced(work(view))
+                    return await run_sliced(work(view), self.activity)
             except ValueUnavailable as error:
                 end_s = end_s or asyncio.get_running_loop().time() + REPAIR_WAIT_S
                 # The caller's permissions were checked for the first view.

@@ -2,7 +2,7 @@
 
     _apply.pyx        applies small commands, answers small reads, and encodes messages (interface.py)
     _known_keys.pyx   the index of live keys (kvstore.mvcc.known_keys)
-    _gather.pyx       reads large values in bulk (kvstore.snapshots.records)
+    _gather.pyx       reads large values in bulk (kvstore.snapshots.gather)
     _sweep.pyx        finds superseded versions (kvstore.mvcc.compaction, kvstore.mvcc.predecessors)
 
 Commands reach it only through `apply`. A new kind of command needs no change here. A change to what a put,

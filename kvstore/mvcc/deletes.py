@@ -145,7 +145,7 @@ def delete_range(
                 fill_kv(response.prev_kvs.add(), span.key, stored)
     elif not span.is_empty:
         worked = 0
-        for item in (state if request.prev_kv else state.without_values()).latest(*span.latest()):
+        for item in (state if request.prev_kv else state.without_values()).live_items(*span.latest()):
             if item is None:
                 yield
                 continue
@@ -255,7 +255,7 @@ def _live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[b
 
 def _scanned(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
     if start < stop:
-        for item in state.latest(start, stop):
+        for item in state.live_items(start, stop):
             yield None if item is None else (item[0], len(item[1]))
 
 
@@ -422,7 +422,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     count = deleted.count
     if not since and not older:
         # Every record in the range was live just before the delete.
-        return count + (yield from count_all(view.items(start, deleted.stop)))
+        return count + (yield from count_all(view.scan(start, deleted.stop)))
     for record, stored in view.items(start, deleted.stop):
         is_older = unpack_header(stored)[1] < deleted.revision
         count += is_older and not (older and is_deleted(older, record, stored))

@@ -9,8 +9,6 @@ moment.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from zlib_ng.zlib_ng import crc32
 
 from kvstore.mvcc.history import event_records, index_records
@@ -36,6 +34,7 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted_since
+from kvstore.mvcc.scans import Scan, in_slices, one_by_one
 from kvstore.mvcc.sessions import HEAD_BYTES
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
@@ -61,30 +60,23 @@ def hash_all(view: SnapshotView) -> Sliced[int]:
     users and roles, sessions, and what members published. The applied index is left out: it differs between
     members while there is nothing to apply."""
     found = yield from _hash(view.latest(LATEST, LATEST_END), 0)
-    found = yield from _hash(view.items(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
+    found = yield from _hash(view.scan(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
     for record in (META_ALARMS, META_AUTH):
-        found = yield from _hash(view.items(record, record + b"\x00"), found)
+        found = yield from _hash(view.scan(record, record + b"\x00"), found)
     # The leases' key index is left out: it may have stale entries, and each key records its lease anyway.
-    found = yield from _hash(view.items(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
+    found = yield from _hash(view.scan(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
     # Stored responses are left out: the compiled code stores some of them in a shorter form.
     sessions = view.items(META_SESSIONS, META_SESSIONS + b"\xff")
-    found = yield from _hash(((record, value[:HEAD_BYTES]) for record, value in sessions), found)
+    found = yield from _hash(in_slices((record, value[:HEAD_BYTES]) for record, value in sessions), found)
     found = yield from _hash_index(view, found)
     return (yield from _hash_events(view, view.revision, found))
 
 
-def _hash(items: Iterator[tuple[bytes, bytes] | None], found: int) -> Sliced[int]:
-    worked = 0
-    for item in items:
-        if item is None:
-            yield
-            continue
-        record, value = item
-        found = crc32(value, crc32(record, found))
-        worked += len(value) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
-            yield
+def _hash(scan: Scan, found: int) -> Sliced[int]:
+    for records in scan:
+        for record, value in records:
+            found = crc32(value, crc32(record, found))
+        yield
     return found
 
 
@@ -94,26 +86,19 @@ def _hash_index(view: SnapshotView, found: int) -> Sliced[int]:
     bound = pack_revision(max(view.compact_revision, 0) + 1, 0)
     end = pack_revision(view.revision + 1, 0)
     last = b""
-    worked = 0
-    for item in index_records(view):
-        if item is None:
-            yield
-            continue
-        record, flag = item
-        worked += RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
-            yield
-        at = record[-REVISION_BYTES:]
-        if at >= end:
-            continue  # of a large delete that is not done yet (kvstore.mvcc.deletes)
-        if last and not (at < bound and record[:-REVISION_BYTES] == last[:-REVISION_BYTES]):
-            found = crc32(last, found)
-        last = b""
-        if flag != INDEX_TOMBSTONE:
-            last = record
-        elif at >= bound:
-            found = crc32(record + flag, found)
+    for records in index_records(view):
+        for record, flag in records:
+            at = record[-REVISION_BYTES:]
+            if at >= end:
+                continue  # of a large delete that is not done yet (kvstore.mvcc.deletes)
+            if last and not (at < bound and record[:-REVISION_BYTES] == last[:-REVISION_BYTES]):
+                found = crc32(last, found)
+            last = b""
+            if flag != INDEX_TOMBSTONE:
+                last = record
+            elif at >= bound:
+                found = crc32(record + flag, found)
+        yield
     return crc32(last, found)
 
 
@@ -121,7 +106,7 @@ def _hash_events(view: SnapshotView, revision: int, found: int) -> Sliced[int]:
     """Extend the CRC `found` with the retained `r` records up to `revision`."""
     bound = b"" if view.is_swept else EVENT + pack_revision(view.compact_revision + 1, 0)
     worked = 0
-    for item in event_records(view, revision):
+    for item in one_by_one(event_records(view, revision)):
         if item is None:
             yield
             continue

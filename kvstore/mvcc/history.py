@@ -16,7 +16,7 @@ whatever the old cluster wrote after its state was saved, so nothing may be read
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.keys import (
@@ -43,10 +43,9 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted_since
+from kvstore.mvcc.scans import Record, Scan, in_slices, one_by_one
 from kvstore.mvcc.view import View
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
-
-Record: TypeAlias = tuple[bytes, bytes]
 
 VERSIONS_WALKED_MAX = 16
 """Versions of one key that a read at an old revision steps over before it seeks instead."""
@@ -190,9 +189,8 @@ def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Versio
 # -- the records, including tombstones that are not written yet ---------------------------------------------
 
 
-def event_records(view: View, revision: int, after: int = 0) -> Iterator[Record | None]:
-    """Yield the `r` records above the revision `after` and up to `revision`, in order; None at yield
-    points."""
+def event_records(view: View, revision: int, after: int = 0) -> Scan:
+    """Scan the `r` records above the revision `after` and up to `revision`."""
     start = EVENT + pack_revision(after + 1, 0)
     for deleted in view.unwritten(LATEST, LATEST_END):
         if deleted.revision > revision:
@@ -200,15 +198,10 @@ def event_records(view: View, revision: int, after: int = 0) -> Iterator[Record 
         if deleted.revision <= after:
             continue
         # Skip tombstones that an old state may have at these sub-revisions, written ahead before a crash.
-        yield from view.items(start, EVENT + pack_revision(deleted.revision, deleted.sub + deleted.count))
-        for tombstone in _unwritten(view, deleted):
-            if tombstone is None:
-                yield None
-            else:
-                prefix, at = tombstone
-                yield EVENT + at, tombstone_event(index_key(prefix))
+        yield from view.scan(start, EVENT + pack_revision(deleted.revision, deleted.sub + deleted.count))
+        yield from in_slices(_unwritten_events(view, deleted))
         start = EVENT + pack_revision(deleted.revision + 1, 0)
-    yield from view.items(start, EVENT + pack_revision(revision + 1, 0))
+    yield from view.scan(start, EVENT + pack_revision(revision + 1, 0))
 
 
 def gap_end(view: View, revision: int) -> int:
@@ -249,7 +242,7 @@ def events_after(
     found: list[Record] = []
     read_bytes = worked = found_bytes = through = found_earlier = 0
     main = b""
-    records = event_records(view.without_values(), view.revision, after)
+    records = one_by_one(event_records(view.without_values(), view.revision, after))
     if after < view.compact_revision:
         records = _merged(records, kept_deletes.events(view))
     for item in records:
@@ -281,12 +274,12 @@ def events_after(
     return found, through or view.revision
 
 
-def index_records(view: View) -> Iterator[Record | None]:
-    """Yield all `k` records, in order; None at yield points."""
-    records: Iterator[Record | None] = view.items(INDEX, INDEX_END)
+def index_records(view: View) -> Scan:
+    """Scan all `k` records."""
+    scan = view.scan(INDEX, INDEX_END)
     for deleted in view.unwritten(LATEST, LATEST_END):
-        records = _merged(records, _unwritten_index(view, deleted))
-    return records
+        scan = in_slices(_merged(one_by_one(scan), _unwritten_index(view, deleted)))
+    return scan
 
 
 def _unwritten(view: View, deleted: RangeTombstone) -> Iterator[tuple[bytes, bytes] | None]:
@@ -310,6 +303,11 @@ def _deleted_by(view: View, deleted: RangeTombstone) -> Iterator[bytes | None]:
     else:
         for record in alive_at(view, deleted.unwritten_from, deleted.stop, deleted.revision - 1):
             yield record and record[:-REVISION_BYTES]
+
+
+def _unwritten_events(view: View, deleted: RangeTombstone) -> Iterator[Record | None]:
+    for tombstone in _unwritten(view, deleted):
+        yield None if tombstone is None else (EVENT + tombstone[1], tombstone_event(index_key(tombstone[0])))
 
 
 def _unwritten_index(view: View, deleted: RangeTombstone) -> Iterator[Record | None]:
@@ -336,14 +334,9 @@ def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> 
         following = next(more, _END)
 
 
-def count_all(records: Iterator[Record | None]) -> Sliced[int]:
-    """Count `records`, among which None is a yield point. Slices go by size, as inline values are read
-    too."""
-    count = read_bytes = 0
-    for item in records:
-        count += item is not None
-        read_bytes += SLICE_BYTES if item is None else len(item[1]) + RECORD_COST_BYTES
-        if read_bytes >= SLICE_BYTES:
-            read_bytes = 0
-            yield
+def count_all(scan: Scan) -> Sliced[int]:
+    count = 0
+    for records in scan:
+        count += len(records)
+        yield
     return count

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from kvstore.mvcc.history import lookup
 from kvstore.mvcc.keys import EVENT, Span, key_of_event, pack_revision, stored_of_event, unpack_header
+from kvstore.mvcc.scans import Record
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import Sliced
 
@@ -82,18 +83,18 @@ class KeyDiff(NamedTuple):
         created, deleted = (len(keys) - bisect_left(keys, first) for keys in (self.created, self.deleted))
         return created - deleted
 
-    def old_items(self, view: SnapshotView, first: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+    def old_items(self, view: SnapshotView, first: bytes, needed: int) -> Iterator[Record | None]:
         """Yield (key, stored) from `first` on as of the old revision; None at yield points. `view` is at the
         new one. History is read only for the keys that have changed."""
         revision = self.old_revision
         deleted = [*reversed(self.deleted[bisect_left(self.deleted, first) :])]
 
-        def from_history(key: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+        def from_history(key: bytes) -> Iterator[Record | None]:
             if (stored := lookup(view, key, revision)) is not None:
                 yield key, stored
             yield None
 
-        for record, stored in view.items(*Span(first, self.span.end).latest()):
+        for record, stored in chain.from_iterable(view.scan(*Span(first, self.span.end).latest(), needed)):
             key = record[1:]
             while deleted and deleted[-1] < key:
                 yield from from_history(deleted.pop())

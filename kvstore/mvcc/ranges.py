@@ -14,9 +14,10 @@ clients of etcd take a short page for the last one.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from heapq import merge
-from itertools import chain, islice
+from itertools import accumulate, chain, islice
 from typing import Any, NamedTuple, TypeAlias
 
 from kvstore import accelerated
@@ -39,10 +40,11 @@ from kvstore.mvcc.keys import (
     unpack_header,
 )
 from kvstore.mvcc.pages import PageCache
+from kvstore.mvcc.scans import ALL, Scan, drained, in_slices
 from kvstore.mvcc.view import SnapshotView, View
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
+from kvstore.slices import Sliced
 
 Item: TypeAlias = tuple[bytes, bytes]
 """A key, and header and value as stored. With keys_only the value is cut off."""
@@ -135,19 +137,19 @@ def range_over(
     elif revision:  # which txns fail as too large must never change (kvstore.commands)
         late_values = False
     headers_only = late_values or (request.keys_only and not by_value)
-    fetch = limit + 1 if cut_first and limit else 0
+    fetch = min(limit + 1, ALL) if cut_first and limit else ALL
     scanned = view.without_values() if headers_only else view
     pages = pages or PageCache()
-    parts = []
+    parts, needed = [], fetch if wanted is None else ALL
     for visible in span.without(hidden):
-        parts.append((yield from _find(scanned, visible, revision, request.limit, pages)))
+        parts.append((yield from _find(scanned, visible, revision, request.limit, pages, needed)))
     if request.count_only:
         return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
     found = chain.from_iterable([part.items for part in parts])
     items, count, is_short = yield from _collect(
         found, share, 0 if sorts else page_bytes, fetch, headers_only, wanted
     )
-    if is_short or (fetch and len(items) == fetch and span.end is not None):
+    if is_short or (len(items) == fetch and span.end is not None):
         count = yield from _total(view, parts, revision, pages)
     if sorts:
         items = yield from _sort(items, target, order == RangeRequest.DESCEND, limit + 1 if limit else 0)
@@ -158,7 +160,9 @@ def range_over(
             rest = Span(items[-1][0] + b"\x00", span.end)
             pages.record_count(revision or view.revision, rest, count - len(items))
     if late_values:
-        items, _, is_short = yield from _collect(_with_values(view, items, revision), share, page_bytes)
+        items, _, is_short = yield from _collect(
+            in_slices(_with_values(view, items, revision)), share, page_bytes
+        )
         more = more or is_short
     elif request.keys_only and by_value:
         items = [(key, stored[:HEADER_BYTES]) for key, stored in items]
@@ -188,83 +192,83 @@ class _Part(NamedTuple):
     """A part of a range that has no hidden keys."""
 
     span: Span
-    items: Iterator[Item | None]
+    items: Scan
     key_count: int | None
     """None if the index cannot tell."""
 
 
-def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache) -> Sliced[_Part]:
+def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache, needed: int) -> Sliced[_Part]:
     """Choose how to read `span` as of `revision` (0: now); see kvstore.mvcc.pages."""
     count = None if span.end is None else view.count(*span.latest())
     if count is None or not revision:
-        return _Part(span, _stored(view, span, revision), count)
+        return _Part(span, _stored(view, span, revision, needed), count)
     # A command that is replayed after a crash may see events of deletes that it has yet to make.
     if isinstance(view, SnapshotView):
         units = max(count, min(limit, PAGE_UNITS_MAX))
         diff = yield from pages.diff(view, span, revision, units, has_more=0 < limit < count)
         if diff is not None:
-            return _Part(span, diff.old_items(view, span.key), count - diff.growth(span.key))
-    return _Part(span, _stored(view, span, revision), None)
+            items = in_slices(diff.old_items(view, span.key, needed), needed)
+            return _Part(span, items, count - diff.growth(span.key))
+    return _Part(span, _stored(view, span, revision, needed), None)
 
 
 def _collect(
-    candidates: Iterator[Item | None],
+    candidates: Scan,
     share: AnswerShare | None,
     page_bytes: int,
-    fetch: int = 0,
+    fetch: int = ALL,
     headers_only: bool = False,
     wanted: Callable[[bytes], bool] | None = None,
 ) -> Sliced[tuple[list[Item], int, bool]]:
-    """Return the first `fetch` (0: all) items that are `wanted`, how many candidates that took, and whether
-    a page has ended early. Such a page has at least one item, and is followed by another."""
+    """Return the first `fetch` items that are `wanted`, how many candidates were read, and whether a page
+    has ended early. Such a page has at least one item, and is followed by another."""
     items: list[Item] = []
-    count = collected = shared = worked = 0
+    count = collected = 0
     bytes_max = page_bytes or RESPONSE_BYTES_MAX
     for found in candidates:
-        if found is None:
-            yield
-            continue
-        key, stored = found
-        count += 1
-        worked += len(stored) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
-            if share is not None and not share.try_grow(collected - shared):
-                raise TOO_MANY_REQUESTS.error()
-            shared = collected
-            yield
-        if wanted is not None and not wanted(stored):
-            continue
+        count += len(found)
+        if wanted is not None:
+            found = [item for item in found if wanted(item[1])]
+        del found[fetch - len(items) :]
         if headers_only:
-            stored = stored[:HEADER_BYTES]
-        collected += len(key) + len(stored) + ITEM_BYTES
-        if collected > bytes_max:
+            found = [(key, stored[:HEADER_BYTES]) for key, stored in found]
+        sizes = [len(key) + len(stored) + ITEM_BYTES for key, stored in found]
+        fitting = len(found)
+        if collected + sum(sizes) > bytes_max:
             if not page_bytes:
                 raise RESPONSE_TOO_LARGE.error()
-            if items:
-                return items, count, True
-        items.append((key, stored))
-        if len(items) == fetch:
-            break
+            fitting = max(bisect_right([*accumulate(sizes)], bytes_max - collected), 0 if items else 1)
+        size_bytes = sum(sizes[:fitting])
+        if share is not None and not share.try_grow(size_bytes):
+            raise TOO_MANY_REQUESTS.error()
+        collected += size_bytes
+        items += found[:fitting]
+        if fitting < len(found) or len(items) == fetch:
+            return items, count, fitting < len(found)
+        yield
     return items, count, False
 
 
-def _stored(view: View, span: Span, revision: int) -> Iterator[Item | None]:
-    """Yield (key, stored) in key order as of `revision` (0: now); None at yield points."""
+def _stored(view: View, span: Span, revision: int, needed: int) -> Scan:
+    """Scan (key, stored) as of `revision` (0: now)."""
     if span.end is None:
         stored = lookup(view, span.key, revision)
         if stored is not None:
-            yield span.key, stored
+            yield [(span.key, stored)]
     elif not revision:
-        for item in view.latest(*span.latest()):
-            yield None if item is None else (item[0][1:], item[1])
+        for records in view.latest(*span.latest(), needed):
+            yield [(record[1:], stored) for record, stored in records]
     else:
-        for version in alive_at(view, *span.latest(), revision):
-            if version is None:
-                yield None
-                continue
-            key = index_key(version[:-REVISION_BYTES])
-            yield key, stored_at(view, version, key)
+        yield from in_slices(_from_history(view, span, revision), needed)
+
+
+def _from_history(view: View, span: Span, revision: int) -> Iterator[Item | None]:
+    for version in alive_at(view, *span.latest(), revision):
+        if version is None:
+            yield None
+            continue
+        key = index_key(version[:-REVISION_BYTES])
+        yield key, stored_at(view, version, key)
 
 
 def _total(view: View, parts: list[_Part], revision: int, pages: PageCache) -> Sliced[int]:
@@ -364,7 +368,7 @@ def fill_response(response: RangeResponse, result: RangeResult, budget: Budget |
     response.header.revision = result.revision
     response.count = result.count
     response.more = result.more
-    for chunk in _chunks(result.items):
+    for chunk in drained(result.items):
         budget.charge(sum([len(key) + len(stored) + ITEM_BYTES for key, stored in chunk]))
         add_items(response, chunk)
         yield
@@ -397,7 +401,7 @@ def encode_items(items: list[Item], parts: list[bytes]) -> Sliced[None]:
     The pieces of a message, joined, are the message (protobuf merges them). So an answer of 100 MB is never
     encoded in one turn of the loop.
     """
-    for chunk in _chunks(items):
+    for chunk in drained(items):
         parts.append(encoded_items(chunk))
         yield
 
@@ -409,16 +413,3 @@ def encoded_items(items: list[Item]) -> bytes:
     piece = RangeResponse()
     add_items(piece, items)
     return piece.SerializeToString()
-
-
-def _chunks(items: list[Item]) -> Iterator[list[Item]]:
-    """Empty `items` from the front, in lists of about SLICE_BYTES."""
-    items.reverse()
-    while items:
-        chunk: list[Item] = []
-        worked = 0
-        while items and worked < SLICE_BYTES:
-            item = items.pop()
-            worked += len(item[1]) + RECORD_COST_BYTES
-            chunk.append(item)
-        yield chunk

@@ -1,7 +1,7 @@
 """Views: one state of the store, as reads and commands see it.
 
 There are two kinds. A `SnapshotView` is a point-in-time view: writes continue concurrently, and a long scan
-may pause between any two records. An `Overlay` is what commands see: the state in LevelDB, and on top of it
+may pause between any two slices. An `Overlay` is what commands see: the state in LevelDB, and on top of it
 the changes that will go into LevelDB's next batch.
 
 No view takes a LevelDB snapshot, and no other code may, because LevelDB 1.22 then loses deletions. (The fix,
@@ -24,10 +24,11 @@ Both kinds read with `verify_checksums`: without it a flipped bit in a table com
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
-from itertools import islice
+from itertools import chain, islice
+from math import inf
 from time import perf_counter
 from typing import Any, Protocol, TypeAlias
 
@@ -53,6 +54,7 @@ from kvstore.mvcc.range_tombstones import (
     overlapping,
     overlapping_unwritten,
 )
+from kvstore.mvcc.scans import ALL, SLICE_RECORDS, Record, Scan, filtered, in_slices
 from kvstore.mvcc.stubs import STUB_MIN, head_of, whole_bytes
 from kvstore.slices import SLICE_BYTES
 
@@ -64,6 +66,8 @@ SOUGHT_MAX = 1024
 """How many records a scan takes from the index at a time, and reads one by one."""
 SLOW_STEP_S = 100e-6
 """A step of an iterator that takes this long has skipped hundreds of deleted or overwritten records."""
+READ_AHEAD_MAX = 64
+"""Once a scan has passed the records that were `needed`, its lists grow from small ones to this length."""
 
 Expand: TypeAlias = Callable[[bytes, bytes], bytes]
 """Turns a record that may be a stub into what a view returns."""
@@ -90,8 +94,12 @@ class View(Protocol):
         """Return this view with records as from `head`. It is valid until this one changes or is closed."""
         ...
 
-    def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        """Yield the live `c` records in [start, stop); None at yield points."""
+    def scan(self, start: bytes, stop: bytes) -> Scan:
+        """Return a scan of the records in [start, stop), as they are stored."""
+        ...
+
+    def latest(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
+        """Return a scan of the live `c` records in [start, stop)."""
         ...
 
     def count(self, start: bytes, stop: bytes) -> int | None:
@@ -109,7 +117,7 @@ class View(Protocol):
         ...
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield records in [start, stop) in byte order, as they are stored."""
+        """Like `scan`, one by one. A value file is read only when its record is reached."""
         ...
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
@@ -177,7 +185,6 @@ class SnapshotView:
         "_points",
         "_reads_files",
         "_released",
-        "_scan",
         "_scans",
         "compact_revision",
         "is_swept",
@@ -202,8 +209,6 @@ class SnapshotView:
         # A long scan must not evict hot blocks from the cache.
         self._scans = db.raw.iterator(verify_checksums=True, fill_cache=False)
         self._points = db.raw.raw_iterator(verify_checksums=True)
-        self._scan: list[object] = [None]
-        """The scan that has moved `_scans` last, shared with the views from `without_values`."""
         self._pin = db.files.pin
         self._expand: Expand = db.whole
         self._reads_files: bool = db.has_value_files
@@ -274,18 +279,18 @@ class SnapshotView:
             return None
         return value
 
-    def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        range_tombstones = overlapping(self.range_tombstones, start, stop)
-        if not range_tombstones:
-            return self.items(start, stop)
-        live = _without_deleted(self._items(start, stop, _keep_stub), range_tombstones, {})
-        return _expand_stubs(live, self._expand)
+    def latest(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
+        if not self.may_hide(start, stop):
+            return self.scan(start, stop, needed)
+        return self._live(self._items(start, stop), start, stop, needed)
 
-    def latest_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+    def latest_backwards(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
         """Like `latest`, in reverse order. Call no other method of this view while iterating."""
-        range_tombstones = overlapping(self.range_tombstones, start, stop)
-        live = _without_deleted(self._items_backwards(start, stop), range_tombstones, {})
-        return _expand_stubs(live, self._expand)
+        return self._live(self._items_backwards(start, stop), start, stop, needed)
+
+    def _live(self, items: Iterator[Record], start: bytes, stop: bytes, needed: int) -> Scan:
+        live = _without_deleted(items, overlapping(self.range_tombstones, start, stop), {})
+        return in_slices((item and self._expanded(item) for item in live), needed)
 
     def count(self, start: bytes, stop: bytes) -> int | None:
         index = self._index(start)
@@ -297,38 +302,60 @@ class SnapshotView:
     def unwritten(self, start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
+    def scan(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
+        return self._stored(start, stop, self._expand, needed)
+
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._items(start, stop, self._expand)
+        return map(self._expanded, self._items(start, stop))
 
-    def _items(self, start: bytes, stop: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
-        index = self._index(start) if _is_indexed(start, stop) else None
-        if index is None:
-            return self._stepped(start, stop, None if expand is _keep_stub else expand)
-        last = index.records(start, stop, 1, backwards=True)
-        return self._indexed(start, last[0], expand) if last else iter(())
+    def _expanded(self, item: Record) -> Record:
+        return item if item[1] < STUB_MIN else (item[0], self._expand(*item))
 
-    def _indexed(self, start: bytes, last: bytes, expand: Expand) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records from `start` through `last`, which exists. Seek a few, then step for as long as
-        that is cheap, then seek more."""
-        stop, sought = last + b"\x00", SOUGHT_MIN
-        while start < stop:
-            index = self._index(start)
-            records = [] if index is None else index.records(start, stop, sought + 1)
-            for record in records[:sought]:
-                yield record, expand(record, self._sought(record))
-            if 0 < len(records) <= sought:
-                return
-            began_s = perf_counter()
-            for item in self._stepped(records[-1] if records else start, stop):
-                took_s = perf_counter() - began_s
-                yield item if item[1] < STUB_MIN else (item[0], expand(*item))
-                start = item[0] + b"\x00"
-                if start == stop or (records and took_s > SLOW_STEP_S and item[0] != records[-1]):
-                    break
-                began_s = perf_counter()
+    def _items(self, start: bytes, stop: bytes) -> Iterator[Record]:
+        return chain.from_iterable(self._stored(start, stop, _keep_stub, needed=1))
+
+    def _stored(self, start: bytes, stop: bytes, expand: Expand, needed: int) -> Scan:
+        """Scan LevelDB. Where the index has the records, seek a few, then step for as long as that is cheap,
+        then seek more."""
+        is_indexed, last = _is_indexed(start, stop), stop
+        passed = 0
+        seeks = seeks_left = SOUGHT_MIN
+        while True:
+            count_max = (
+                min(needed - passed, SLICE_RECORDS) if passed < needed else min(3 * passed, READ_AHEAD_MAX)
+            )
+            names = []
+            if is_indexed and (index := self._index(start)) is not None:
+                if not (names := index.records(start, stop, min(count_max, seeks_left) or 1)):
+                    return
+                [last] = index.records(start, stop, 1, backwards=True)
+            if names and seeks_left:
+                records, _ = _slice(zip(names, map(self._sought, names), strict=True), last, stop, expand)
+                seeks_left -= len(records)
             else:
+                items = self._stepped(names[0] if names else start, count_max)
+                records, is_slow = _slice(items, last, stop, expand, bool(names))
+                if is_slow:
+                    seeks = seeks_left = min(2 * seeks, SOUGHT_MAX)
+            if not records:
+                # plyvel 1.5.1 asks LevelDB for an error only after another record. Damage in the very last
+                # block looks like an early end, and a copy or a hash of the state would be incomplete without
+                # notice. This seek repeats the last step, and raises it.
+                self._points.seek(start)
                 return
-            sought = min(2 * sought, SOUGHT_MAX)
+            reached, passed = records[-1][0], passed + len(records)
+            if reached >= stop:
+                records.pop()
+            if records:
+                yield records
+            if reached >= last:
+                return
+            start = reached + b"\x00"
+
+    def _stepped(self, start: bytes, count_max: int) -> Iterator[Record]:
+        """Return the records from `start` on. The next call ends their use, so scans may alternate."""
+        self._scans.seek(start)
+        return islice(self._scans, count_max)
 
     def _items_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         while _is_indexed(start, stop) and (index := self._index(start)) is not None:
@@ -348,51 +375,27 @@ class SnapshotView:
             raise AssertionError("the index has a record that LevelDB lacks")
         return points.value()  # type: ignore[no-any-return]
 
-    def _stepped(
-        self, start: bytes, stop: bytes, expand: Expand | None = None
-    ) -> Iterator[tuple[bytes, bytes]]:
-        scans, last_scan = self._scans, self._scan
-        scan = last_scan[0] = object()
-        scans.seek(start)
-        record = b""
-        for item in scans:
-            record = item[0]
-            if record >= stop:
-                return
-            yield item if expand is None or item[1] < STUB_MIN else (record, expand(*item))
-            if last_scan[0] is not scan:
-                last_scan[0] = scan
-                scans.seek(record + b"\x00")
-        # plyvel 1.5.1 asks LevelDB for an error only after another record. Damage in the very last block
-        # looks like an early end, and a copy or a hash of the state would be incomplete without notice. This
-        # seek repeats the last step, and raises it.
-        self._points.seek(record + b"\x00" if record else start)
-
-    def everything(self, after: bytes = b"") -> Iterator[tuple[bytes, bytes] | None]:
-        """Yield the records of this state that follow `after`, and None at yield points: all that a
-        copy of it needs to continue with the same log.
+    def everything(self, after: bytes = b"") -> Scan:
+        """Scan the records of this state that follow `after`: all that a copy of it needs to continue with
+        the same log.
 
         Tombstones that a large delete in progress has written ahead are left out (kvstore.mvcc.deletes): the
         copy applies that whole delete from the log.
         """
         bound = pack_revision(self.revision + 1, 0)
         families = (EVENT, INDEX)
-        passed = 0
-        for item in self.items(after + b"\x00" if after else b"", b"\xff"):
-            record = item[0]
-            if record[:1] not in families or record[-REVISION_BYTES:] < bound:
-                yield item
-                continue
-            passed += 1
-            if passed % DELETED_AT_ONCE_MAX == 0:
-                yield None
+        for records in self.scan(after + b"\x00" if after else b"", b"\xff"):
+            kept = [
+                item for item in records if item[0][-REVISION_BYTES:] < bound or item[0][:1] not in families
+            ]
+            yield from filtered(records, kept)
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
-        return (record for record, _ in self._items(start, stop, _keep_stub))
+        return (record for record, _ in self._items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
         item = next(self._items_backwards(start, stop), None)
-        return item if item is None or item[1] < STUB_MIN else (item[0], self._expand(*item))
+        return item and self._expanded(item)
 
     def close(self) -> None:
         """Release the tables and value files that this view pins. Idempotent."""
@@ -520,7 +523,14 @@ class Overlay:
             return None if is_deleted(self.range_tombstones, record, value) else value
         return value
 
-    def latest(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes] | None]:
+    def scan(self, start: bytes, stop: bytes) -> Scan:
+        return in_slices(self.items(start, stop))
+
+    def latest(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
+        return in_slices(self.live_items(start, stop), needed)
+
+    def live_items(self, start: bytes, stop: bytes) -> Iterator[Record | None]:
+        """Like `latest`, one by one, with None at yield points."""
         range_tombstones = overlapping(self.range_tombstones, start, stop)
         items = self.items(start, stop)
         return _without_deleted(items, range_tombstones, self.pending) if range_tombstones else items
@@ -710,11 +720,27 @@ def _keep_stub(record: bytes, value: bytes) -> bytes:
     return value
 
 
-def _expand_stubs(
-    items: Iterator[tuple[bytes, bytes] | None], expand: Expand
-) -> Iterator[tuple[bytes, bytes] | None]:
+def _slice(
+    items: Iterable[Record], last: bytes, stop: bytes, expand: Expand, is_timed: bool = False
+) -> tuple[list[Record], bool]:
+    """Take up to `SLICE_BYTES` of `items`, at most through the first that is not before `last`. Expand those
+    before `stop`. If it `is_timed`, a slow step ends it too. Return them, and whether one did."""
+    records = []
+    left_bytes, due_s = SLICE_BYTES, inf
     for item in items:
-        yield item if item is None or item[1] < STUB_MIN else (item[0], expand(*item))
+        record, value = item
+        if value >= STUB_MIN and record < stop:
+            item = record, value = record, expand(record, value)
+            due_s = inf  # reading a file is no step
+        records.append(item)
+        left_bytes -= len(record) + len(value)
+        if left_bytes <= 0 or record >= last:
+            break
+        if is_timed:
+            if (now_s := perf_counter()) > due_s:
+                return records, True
+            due_s = now_s + SLOW_STEP_S
+    return records, False
 
 
 def _without_deleted(

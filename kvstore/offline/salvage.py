@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvstore.mvcc.compaction import swept_end
-from kvstore.mvcc.history import Record, alive_at
+from kvstore.mvcc.history import alive_at
 from kvstore.mvcc.keys import (
     EVENT,
     INDEX_PUT,
@@ -48,6 +48,7 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted
+from kvstore.mvcc.scans import Record
 from kvstore.mvcc.view import SnapshotView
 from kvstore.results import Result
 from kvstore.storage import leveldb, migrations, plyvel, slots

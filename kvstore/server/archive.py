@@ -97,7 +97,7 @@ class ArchiveService:
                     ack_policy=own_policy_to_back_up(context),
                 )
                 yield ArchiveBaseResponse(header=header)
-                pieces = paced(chunks, lambda: self._bases, lambda: context.answers + store.applied_index)
+                pieces = paced(chunks, lambda: self._bases, store.activity)
                 async with aclosing(chunks), aclosing(pieces):
                     async for piece in pieces:
                         yield ArchiveBaseResponse(chunk=piece)

@@ -54,9 +54,11 @@ def _allows_all_keys(allows: Callable[[bytes], bool], revision: int, view: View)
         raise FUTURE_REVISION.error()
     if revision <= max(view.compact_revision, 0):
         raise COMPACTED.error()
-    for passed, record in enumerate(event_records(view.without_values(), revision, revision - 1), 1):
-        if record is not None and not allows(key_of_event(record[1])):
-            return False
-        if record is None or not passed % _EVENTS_AT_ONCE:
-            yield
+    for records in event_records(view.without_values(), revision, revision - 1):
+        for passed, (_, event) in enumerate(records, 1):
+            if not allows(key_of_event(event)):
+                return False
+            if not passed % _EVENTS_AT_ONCE:
+                yield
+        yield
     return True

@@ -141,7 +141,7 @@ class KvService:
         response = RangeResponse(count=result.count, more=result.more)
         context.fill_header(response.header, result.revision)
         parts = [response.SerializeToString()]
-        await run_sliced(encode_items(result.items, parts))
+        await run_sliced(encode_items(result.items, parts), context.store.activity)
         if sum(map(len, parts)) >= THREADED_JOIN_BYTES:
             return await asyncio.to_thread(b"".join, parts)
         return b"".join(parts)

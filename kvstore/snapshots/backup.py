@@ -33,37 +33,28 @@ checked against the remaining file size before it is used.
 from __future__ import annotations
 
 import hashlib
+import os
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import accumulate
+from operator import itemgetter, lt
 from struct import Struct
 from typing import BinaryIO, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from kvstore.auth.state import without_token_key
-from kvstore.mvcc.history import Record, event_records, index_records
 from kvstore.mvcc.keys import (
-    EVENT,
-    EVENT_END,
     FORMAT,
     FORMAT_WITH_AUTH,
     FORMAT_WITH_LEASES,
     FORMAT_WITH_VALUE_FILES,
-    INDEX_END,
-    LATEST,
-    LATEST_END,
+    META,
     META_ACK_POLICY,
-    META_AUTH,
-    META_LEASE,
-    META_LEASE_CLOCK,
-    META_RANGE_TOMBSTONE,
-    REVISION_BYTES,
+    META_END,
     is_own,
-    leased_meta,
-    pack_revision,
 )
-from kvstore.mvcc.leases import has_lease
+from kvstore.mvcc.scans import Record, Scan, between
 from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
-from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
 from kvstore.snapshots.records import pack_records, unpack_records
 from kvstore.snapshots.shared_values import unshare_values
@@ -156,46 +147,14 @@ class SnapshotSummary(NamedTuple):
     """The cluster's ack policy, as flags of `quorumlog ack set`. Empty: it had none. None: not recorded."""
 
 
-def backup_records(
-    view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None
-) -> Iterator[tuple[bytes, bytes] | None]:
-    """Yield the records of a state that belong in a backup, in key order; None at yield points.
-
-    These are the keys and their history. Records about this member, its cluster, its log, or its pending work
-    are left out. A large delete that has taken effect (kvstore.mvcc.deletes) appears as finished: its deleted
-    records and its range tombstone are left out, and its unwritten key tombstones are added. Tombstones that
-    a delete in progress has written ahead of its revision are left out, since the new cluster's log does not
-    contain that delete. The `ack_policy` of the cluster is added, if it is known.
-    """
-    yield from view.items(b"", LATEST)
-    yield from view.latest(LATEST, LATEST_END)
-    bound = pack_revision(view.revision + 1, 0)
-    for item in index_records(view):
-        yield item if item is not None and item[0][-REVISION_BYTES:] < bound else None
-    if ack_policy is not None:
-        yield META_ACK_POLICY, f"{cluster_id:x} {ack_policy}".encode()
-    for record, value in view.items(INDEX_END, EVENT):
-        is_left_out = is_own(record) or record == META_ACK_POLICY or record.startswith(META_RANGE_TOMBSTONE)
-        for deleted in view.range_tombstones:
-            names = leased_meta(deleted.lease_id)
-            if deleted.lease_id and record.startswith(names):
-                is_left_out = not has_lease(view, record[len(names) :], deleted.lease_id)
-        if record == META_LEASE_CLOCK:
-            # It is meaningless without leases, and a backup of format 2 must not have it.
-            is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
-        yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
-    yield from event_records(view, view.revision)
-    yield from view.items(EVENT_END, b"\xff")
-
-
 def snapshot_pieces(
     header: SnapshotHeader,
-    records: Iterable[tuple[bytes, bytes] | None],
+    scan: Scan,
     pack: Callable[[list[Record]], Iterable[bytes]] = lambda batch: [pack_records(batch)],
 ) -> Generator[bytes, None, None]:
-    """Yield a backup in pieces, up to the SHA-256 of its trailer. `records` in ascending order of keys.
+    """Yield a backup in pieces, up to the SHA-256 of its trailer.
 
-    None among the records is a yield point, and gives an empty piece. It does not affect the chunks.
+    An empty list in `scan` gives an empty piece. Where its lists end does not affect the chunks.
 
     `pack` yields the payload for a batch of records, and may yield empty ones first to pause. The default
     does not read the values of stubs.
@@ -203,7 +162,7 @@ def snapshot_pieces(
     piece = _HEADER.pack(MAGIC, header.version, *header)
     yield piece + _CRC.pack(crc32(piece))
     count = 0
-    for batch in _batches(records):
+    for batch in _batches(scan):
         count += len(batch)
         for payload in pack(batch):
             yield _chunk(payload) if payload else b""
@@ -223,20 +182,23 @@ def snapshot_end(digest: hashlib._Hash, size_bytes: int, *, has_footer: bool = F
     return end
 
 
-def _batches(records: Iterable[Record | None]) -> Iterator[list[Record]]:
+def _batches(scan: Scan) -> Iterator[list[Record]]:
     """Yield the records of each chunk, and an empty list at yield points."""
     batch: list[Record] = []
     cost = 0
-    for record in records:
-        if record is None:
+    for records in scan:
+        if not records:
             yield []
-            continue
-        batch.append(record)
-        key, value = record
-        cost += len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value)) + RECORD_COST_BYTES
-        if cost >= CHUNK_BYTES:
-            yield batch
-            batch, cost = [], 0
+        costs = [
+            len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value)) + RECORD_COST_BYTES
+            for key, value in records
+        ]
+        while cost + sum(costs) >= CHUNK_BYTES:
+            end = bisect_left([*accumulate(costs)], CHUNK_BYTES - cost) + 1
+            yield batch + records[:end]
+            batch, cost, records, costs = [], 0, records[end:], costs[end:]
+        batch += records
+        cost += sum(costs)
     if batch:
         yield batch
 
@@ -299,6 +261,15 @@ class SnapshotReader:
         assert self._summary is not None, "the snapshot was not read to its end"
         return self._summary
 
+    def grow(self, size_bytes: int) -> bool:
+        """Note the size of a file that is still being written. Return whether its next chunk is complete, or
+        so long that it will be refused. Raises OSError."""
+        self._size_bytes = size_bytes
+        if (left_bytes := size_bytes - self._offset - _CHUNK.size) < 0:
+            return False
+        length = int.from_bytes(os.pread(self._file.fileno(), _CRC.size, self._offset))
+        return 0 < length <= left_bytes or length > CHUNK_BYTES_MAX
+
     def check_end(self) -> None:
         """Look ahead for the trailer or the footer, so that long work on a truncated file fails before it
         begins. Raises SnapshotDamaged, OSError."""
@@ -335,19 +306,17 @@ class SnapshotReader:
             except ValueError as error:
                 raise SnapshotDamaged(begin, str(error)) from None
             count += len(records)
-            note = None
-            for key, value in records:
-                if key <= last:
-                    raise SnapshotDamaged(begin, "the records are not in order")
+            keys = [*map(itemgetter(0), records)]
+            if not all(map(lt, [last, *keys], keys)):
+                raise SnapshotDamaged(begin, "the records are not in order")
+            last = keys[-1]
+            for key, value in between(records, META, META_END):
                 if is_own(key):
                     raise SnapshotDamaged(begin, "it holds a record that no snapshot has")
                 if key == META_ACK_POLICY:
-                    note = key, value
-                last = key
-            if note is not None:
-                records.remove(note)
-                cluster, _, text = note[1].decode(errors="replace").partition(" ")
-                ack_policy = text if cluster == f"{self.header.cluster_id:x}" else None
+                    records.remove((key, value))
+                    cluster, _, text = value.decode(errors="replace").partition(" ")
+                    ack_policy = text if cluster == f"{self.header.cluster_id:x}" else None
             state_count += len(records) + len(shared)
             yield shared, records
         if crc:
@@ -388,3 +357,35 @@ class SnapshotReader:
         self._offset += count
         self._digest.update(data)
         return data
+
+
+class SnapshotVerifier:
+    """Reads a backup back while it is being written, with all checks of `SnapshotReader`. Its methods raise
+    SnapshotUnusable and OSError."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        """`file`: the backup, opened separately from its writer."""
+        self._file = file
+        self._reader: SnapshotReader | None = None
+        self._chunks: Iterator[object] = iter(())
+
+    def advance(self, size_bytes: int) -> None:
+        """Verify the chunks that are complete, now that the file has this size."""
+        if size_bytes >= _HEADER.size + _CRC.size:
+            reader = self._opened(size_bytes)
+            while reader.grow(size_bytes):
+                next(self._chunks)
+
+    def finish(self, size_bytes: int) -> SnapshotSummary:
+        """Verify the rest of the file, which has this size in the end."""
+        reader = self._opened(size_bytes)
+        reader.grow(size_bytes)
+        for _ in self._chunks:
+            pass
+        return reader.summary
+
+    def _opened(self, size_bytes: int) -> SnapshotReader:
+        if self._reader is None:
+            self._reader = SnapshotReader(self._file, size_bytes)
+            self._chunks = self._reader.split_chunks()
+        return self._reader

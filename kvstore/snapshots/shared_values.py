@@ -8,17 +8,15 @@ in the order in which they were written.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from kvstore.errors import ApiError, Code
-from kvstore.mvcc.history import Record
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_HEAD_BYTES,
     EVENT_PUT,
     HEADER_BYTES,
     INDEX,
+    INDEX_END,
     LATEST,
     REVISION_BYTES,
     index_prefix,
@@ -29,15 +27,15 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted
+from kvstore.mvcc.scans import Record, Scan, between, filtered
 from kvstore.mvcc.stubs import LARGE_BYTES_MIN, STUB_MIN, head_of, make_stub, pointer_of
-from kvstore.mvcc.view import SnapshotView
+
+if TYPE_CHECKING:
+    from kvstore.mvcc.view import SnapshotView
 
 SHARED_BYTES_MIN: Final = LARGE_BYTES_MIN
 """A value that is smaller with its header is sent twice, since the receiver would have to write it to LevelDB
 out of order. Receivers do not depend on this number."""
-
-SKIPPED_BYTES_MAX: Final = 512 * 1024
-"""How much is left out between two yield points. Each record counts as at least SHARED_BYTES_MIN."""
 
 EVENT_LATEST: Final = b"\x02"
 """The flags of an event that is the latest version of its key. No state has it."""
@@ -57,19 +55,21 @@ class _Superseded:
         self._slots = bytearray(FILTER_SLOTS)
         self._previous = b""
 
-    def record_index_entry(self, name: bytes) -> None:
-        previous, self._previous = self._previous, name
-        if previous[:-REVISION_BYTES] == name[:-REVISION_BYTES]:
-            self._slots[hash(previous[-REVISION_BYTES:]) % FILTER_SLOTS] = True
+    def record_index_entries(self, records: list[Record]) -> None:
+        previous, previous_key = self._previous, self._previous[:-REVISION_BYTES]
+        for name, _ in between(records, INDEX, INDEX_END):
+            key = name[:-REVISION_BYTES]
+            if key == previous_key:
+                self._slots[hash(previous[-REVISION_BYTES:]) % FILTER_SLOTS] = True
+            previous, previous_key = name, key
+        self._previous = previous
 
     def may_include(self, event_name: bytes) -> bool:
         return bool(self._slots[hash(event_name[-REVISION_BYTES:]) % FILTER_SLOTS])
 
 
-def share_values(
-    view: SnapshotView, records: Iterable[Record | None], *, is_complete: bool = True
-) -> Iterator[Record | None]:
-    """Yield the `records` of `view` as they are sent, and None at yield points. Stubs remain stubs.
+def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) -> Scan:
+    """Yield the records of a `scan` of `view` as they are sent. Stubs remain stubs.
 
     If the scan `is_complete`, raises ApiError at its end unless the marked events stand for exactly the
     versions that were left out. So a damaged state never yields a copy that silently lacks a key.
@@ -83,27 +83,25 @@ def share_values(
         return last is not None and last[0].endswith(name[len(EVENT) :])
 
     superseded = _Superseded()
-    unmatched = skipped_bytes = 0
-    for record in records:
-        if record is None or (len(record[1]) < SHARED_BYTES_MIN and record[1] < STUB_MIN):
-            if record is not None and record[0][:1] == INDEX:
-                superseded.record_index_entry(record[0])
-            yield record
-            continue
-        name, value = record
-        latest = _large_head(view, name, value)
-        if latest and name[:1] == LATEST:
-            unmatched += hash(latest)
-            skipped_bytes += max(len(name) + len(value), SHARED_BYTES_MIN)
-            if skipped_bytes >= SKIPPED_BYTES_MAX:
-                skipped_bytes = 0
-                yield None
-        elif latest and is_last_event(name, value):
-            unmatched -= hash(latest)
-            yield name, (EVENT_LATEST if value < STUB_MIN else _STUB_LATEST) + value[1:]
-        else:
-            yield record
+    unmatched = 0
+    for records in scan:
+        superseded.record_index_entries(records)
+        sent = []
+        for record in records:
+            name, value = record
+            if len(value) >= SHARED_BYTES_MIN or value >= STUB_MIN:
+                latest = _large_head(view, name, value)
+                if latest and name[:1] == LATEST:
+                    unmatched += hash(latest)
+                    continue
+                if latest and is_last_event(name, value):
+                    unmatched -= hash(latest)
+                    record = name, (EVENT_LATEST if value < STUB_MIN else _STUB_LATEST) + value[1:]
+            sent.append(record)
+        yield from filtered(records, sent)
     if unmatched and is_complete:
+        from kvstore.errors import ApiError, Code  # imported late: readers of backups need none of Raft
+
         raise ApiError(
             Code.DATA_LOSS,
             "etcdserver: this member's keys and their history disagree, so a retry here fails again. Use "

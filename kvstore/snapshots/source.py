@@ -21,12 +21,14 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
+from kvstore.mvcc.scans import one_by_one
 from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
 from kvstore.snapshots.chunks import is_after, pack_chunk, pack_parts, position_of, split_position, start_of
-from kvstore.snapshots.records import gather_records, pack_records
+from kvstore.snapshots.gather import gather_records
+from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.storage import plyvel
 from kvstore.storage.value_files import ValueFiles
@@ -95,11 +97,11 @@ class StateSource:
         cost = 0
         before, offset = split_position(position)
         start, digest = start_of(before)
-        items = self._view.keeping_stubs().everything(start)
+        scan = self._view.keeping_stubs().everything(start)
         if self._format == FORMAT_WITH_VALUE_FILES:
-            items = share_values(self._view, items, is_complete=not start)
+            scan = share_values(self._view, scan, is_complete=not start)
         try:
-            for item in items:
+            for item in one_by_one(scan):
                 if item is None:
                     yield SnapshotChunk(b"", position)
                     continue

@@ -203,17 +203,17 @@ def run_save(args: argparse.Namespace) -> Exit:
 
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import RequestRefused
+        from kvstore.snapshots.backup import SnapshotUnusable
 
         with _part_file(args) as part:
             try:
-                await _receive(client, part.file)
-                summary = _verify(part.file)
+                summary = await _receive(client, part)
                 part.commit(replaces=args.force)
             except OSError as error:
                 complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
                 return Exit.AFTERWARDS
-            except UsageError as error:  # the stream or the disk is to blame
-                complain(f"quorumlog {args.command}", f"the received data is {error}")
+            except SnapshotUnusable as error:  # the stream or the disk is to blame
+                complain(f"quorumlog {args.command}", f"the received data is not a usable snapshot: {error}")
                 return Exit.AFTERWARDS
             except RequestRefused as error:
                 if error.code != "UNIMPLEMENTED":
@@ -387,14 +387,14 @@ def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
         )
 
 
-async def _receive(client: Client, file: BinaryIO) -> None:
-    """Write a backup to `file`. If its member fails midway, start over at another."""
+async def _receive(client: Client, part: PartFile) -> SnapshotSummary:
+    """Write a backup to `part`, and verify it. If its member fails midway, start over at another."""
     from kvstore.client import Unavailable
 
-    failures = []
+    failures, file = [], part.file
     for _ in range(_SAVE_ATTEMPTS):
         try:
-            return await _receive_once(client, file)
+            return await _receive_once(client, part)
         except Unavailable as error:
             failures.append(error)
         if not file.tell():  # the client has tried all endpoints
@@ -404,17 +404,23 @@ async def _receive(client: Client, file: BinaryIO) -> None:
     raise failures[0]
 
 
-async def _receive_once(client: Client, file: BinaryIO) -> None:
-    """Write the stream to `file`, and show progress on a terminal."""
+async def _receive_once(client: Client, part: PartFile) -> SnapshotSummary:
+    """Write the stream to `part`, and read each chunk back while the member makes the next ones. Show
+    progress on a terminal."""
+    from kvstore.snapshots.backup import SnapshotVerifier
+
     began = time.monotonic()
     size = 0
-    with Progress() as progress:
+    with Progress() as progress, open(part.part_path, "rb") as written:  # noqa: ASYNC230
+        verifier = SnapshotVerifier(written)
         async with aclosing(client.snapshot()) as pieces:
             async for piece in pieces:
-                file.write(piece)
-                size += len(piece)
+                size += part.file.write(piece)
+                part.file.flush()
+                verifier.advance(size)
                 rate = size / _MB / max(time.monotonic() - began, 0.001)
                 progress.tell(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")
+        return verifier.finish(size)
 
 
 def _verify(file: BinaryIO) -> SnapshotSummary:

@@ -50,7 +50,7 @@ def save(
     async def run() -> None:
         with closing(Store(work, base=header.restored_from)) as store:
             _load(store, moment.base, header.index, on_progress)
-            store.count_answers = lambda: -store.applied_index  # no activity: background work never pauses
+            store.client_activity = lambda: -store.applied_index  # no activity: background work never pauses
             store.start()
             last = await _replay(store, segments, plan, revision, on_progress) or header
             if revision not in (None, store.revision):

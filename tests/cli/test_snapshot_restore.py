@@ -76,7 +76,7 @@ def test_only_a_policy_that_may_have_been_on_is_left_to_decide(tmp_path, policy,
 
 def test_a_policy_that_an_old_release_has_copied_from_another_cluster_is_not_believed():
     pieces = b"".join(
-        snapshot_pieces(SnapshotHeader(FORMAT, 2, 1, 1, 1, 1, -1, 0), [(META_ACK_POLICY, b"1 ")])
+        snapshot_pieces(SnapshotHeader(FORMAT, 2, 1, 1, 1, 1, -1, 0), [[(META_ACK_POLICY, b"1 ")]])
     )
     data = pieces + hashlib.sha256(pieces).digest()
     reader = SnapshotReader(io.BytesIO(data), len(data))

@@ -43,7 +43,8 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.results import DeferredDelete
 from kvstore.slices import Sliced, run_at_once
-from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, backup_records
+from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader
+from kvstore.snapshots.contents import backup_records
 from kvstore.snapshots.etcd.export import export
 from kvstore.snapshots.restore import Base, restore_state
 from kvstore.storage import migrations
@@ -367,9 +368,8 @@ def _ranged(held: SnapshotView, request: RangeRequest) -> Sliced[RangeResponse]:
 
 def _backed_up(held: SnapshotView) -> Sliced[list[tuple[bytes, bytes]]]:
     records = []
-    for record in backup_records(held):
-        if record is not None:
-            records.append(record)
+    for found in backup_records(held):
+        records += found
         yield
     return records
 

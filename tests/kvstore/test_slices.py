@@ -93,6 +93,17 @@ async def test_a_long_read_leaves_the_loop_alone_half_of_the_time(
     assert max(sleeps[1:]) <= QUANTUM_SECONDS + step_s
 
 
+async def test_a_long_read_sleeps_only_while_there_are_clients(clock, monkeypatch):
+    sleeps, began_s = [], clock.now_s
+
+    async def sleep(seconds):
+        sleeps.append(clock.now_s - began_s)
+
+    monkeypatch.setattr(slices.asyncio, "sleep", sleep)
+    await run_sliced(work(clock, 1000, 0.001), lambda: 7 + (clock.now_s - began_s > 0.5))
+    assert (sleeps[0], sleeps[-1]) == pytest.approx((0.5, 0.5 + slices.IDLE_SECONDS), abs=0.005)
+
+
 async def test_an_abandoned_read_costs_the_others_nothing(clock: Clock) -> None:
     reads = [asyncio.create_task(run_sliced(work(clock, 20, 0.001))) for _ in range(READS)]
     for _ in range(5):

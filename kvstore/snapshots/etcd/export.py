@@ -19,8 +19,8 @@ from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.auth.state import parse_state
 from kvstore.mvcc import keys
-from kvstore.mvcc.history import Record
 from kvstore.mvcc.leases import Lease
+from kvstore.mvcc.scans import Record
 from kvstore.pb import lease_pb2
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.snapshots.backup import SnapshotReader, SnapshotUnusable

@@ -17,8 +17,8 @@ from kvstore.auth.state import parse_state
 from kvstore.lock_leases import LOCK_LEASES
 from kvstore.mvcc import keys
 from kvstore.mvcc.compaction import swept_end, swept_whole
-from kvstore.mvcc.history import Record
 from kvstore.mvcc.leases import TTL_S_MAX, Lease
+from kvstore.mvcc.scans import Record
 from kvstore.pb import lease_pb2
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import AlarmMember, AlarmType

@@ -105,7 +105,7 @@ class Member:
         everything(),
         everything(limit=7),
         everything(limit=7, sort_order=RangeRequest.DESCEND, sort_target=RangeRequest.MOD),
-        TxnRequest(success=[RequestOp(request_range=everything(limit=4))] * 2),
+        TxnRequest(success=[RequestOp(request_range=everything(limit=3))] * 2),
     ],
 )
 async def test_reads_wait_for_memory_and_return_the_same(store, read):

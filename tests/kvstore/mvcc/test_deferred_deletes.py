@@ -28,6 +28,7 @@ from kvstore.mvcc.keys import (
     pack_revision,
 )
 from kvstore.mvcc.range_tombstones import RangeTombstone
+from kvstore.mvcc.view import READ_AHEAD_MAX
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -38,7 +39,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.results import DeferredDelete
-from kvstore.snapshots.backup import backup_records
+from kvstore.snapshots.contents import backup_records
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
 from tests.kvstore.transfer import install, records
@@ -181,7 +182,7 @@ def test_a_slice_steps_over_long_histories(store: Store) -> None:
     while deleted.is_unwritten:
         reads = CountedReads(store._db)
         deleted, *_ = deletes.write_deferred_slice(reads, deleted)
-        assert reads.count <= history.VERSIONS_CHUNK + history.VERSIONS_WALKED_MAX + 1
+        assert reads.count <= history.VERSIONS_CHUNK + history.VERSIONS_WALKED_MAX + 2 * READ_AHEAD_MAX
     assert deleted.count == 1000
 
 
@@ -704,7 +705,7 @@ async def test_a_count_on_a_failed_state_says_that_the_delete_was_applied(store:
 
 def backup_of(store: Store) -> list[tuple[bytes, bytes]]:
     view = store._view()
-    found = [record for record in backup_records(view) if record is not None]
+    found = [record for records in backup_records(view) for record in records]
     view.close()
     return found
 
@@ -714,5 +715,5 @@ def test_scans_over_large_inline_values_yield_by_size(store: Store) -> None:
     fill(store, DELETE_ALL)
     view = store._view()
     assert len(list(deletes.count_deleted(view, store._range_tombstones[0]))) == 20
-    assert list(view.latest(b"ck", b"cl")) == [None] * 20
+    assert list(view.latest(b"ck", b"cl")) == [[]] * 20
     view.close()

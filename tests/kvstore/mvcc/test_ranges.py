@@ -73,7 +73,7 @@ async def test_sorted_runs_and_slices_do_not_change_the_answer(
         for limit in (0, 1, 50)
     ]
     whole = [await ask(store, request) for request in requests]
-    for name, value in (("SORT_RUN", 7), ("COUNT_CHUNK", 3), ("SLICE_BYTES", 1)):
+    for name, value in (("SORT_RUN", 7), ("COUNT_CHUNK", 3)):
         monkeypatch.setattr(ranges, name, value)
     assert [await ask(store, request) for request in requests] == whole
     by_value = whole[requests.index(everything(sort_order=2, sort_target=4))]
@@ -87,7 +87,7 @@ async def test_a_long_read_lets_the_loop_turn_and_sees_one_state(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writes come between its slices, but it answers from the state at its start, with that revision."""
-    monkeypatch.setattr(ranges, "SLICE_BYTES", 1)
+    monkeypatch.setattr("kvstore.mvcc.view.SLICE_BYTES", 1)
     fill(store, *(PutRequest(key=b"%04d" % i) for i in range(500)))
     revision = store.revision
     reading = asyncio.ensure_future(store.range(everything()))
@@ -103,7 +103,7 @@ async def test_a_long_read_lets_the_loop_turn_and_sees_one_state(
 
 @pytest.mark.usefixtures("paused_everywhere")
 async def test_an_abandoned_read_releases_its_view(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "SLICE_BYTES", 1)
+    monkeypatch.setattr("kvstore.mvcc.view.SLICE_BYTES", 1)
     fill(store, *(PutRequest(key=b"%04d" % i) for i in range(100)))
     reading = asyncio.ensure_future(store.range(everything()))
     await asyncio.sleep(0)
@@ -115,7 +115,7 @@ async def test_an_abandoned_read_releases_its_view(store: Store, monkeypatch: py
 
 @pytest.mark.usefixtures("paused_everywhere")
 async def test_a_read_under_way_when_the_store_closes(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "SLICE_BYTES", 1)
+    monkeypatch.setattr("kvstore.mvcc.view.SLICE_BYTES", 1)
     fill(store, *(PutRequest(key=b"%04d" % i) for i in range(100)))
     reading = asyncio.ensure_future(store.range(everything()))
     await asyncio.sleep(0)

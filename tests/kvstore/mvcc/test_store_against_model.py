@@ -40,7 +40,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.results import DeferredDelete
 from kvstore.slices import run_at_once
-from kvstore.snapshots.backup import backup_records
+from kvstore.snapshots.contents import backup_records
 from kvstore.store import Store
 from kvstore.validation import check_txn
 from raft import Command
@@ -244,7 +244,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def backup(self) -> list[Any]:
         view = self.store._view()
-        found = list(filter(None, backup_records(view)))
+        found = [record for records in backup_records(view) for record in records]
         view.close()
         assert found == sorted(found)
         return found

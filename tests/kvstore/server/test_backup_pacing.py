@@ -64,23 +64,24 @@ async def test_a_piece_that_overruns_the_burst_does_not_raise_the_share(monkeypa
     assert PIECES * 0.9 * BURST_S / loop.now_s == pytest.approx(1 / 2)
 
 
-async def test_without_clients_it_stops_resting_but_lets_the_loop_run(monkeypatch):
+async def test_without_clients_it_does_not_rest_but_lets_the_loop_run(monkeypatch):
     loop = Loop(monkeypatch)
     assert await loop.send(b"", activity=lambda: 7, piece_s=1.1 * BURST_S) == [b""] * PIECES
-    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_SECONDS / 2, abs=2 * BURST_S)
+    assert loop.now_s == pytest.approx(PIECES * 1.1 * BURST_S)
     assert loop.turns >= PIECES
 
 
-async def test_it_rests_again_when_a_client_comes(monkeypatch):
+async def test_it_rests_when_a_client_comes(monkeypatch):
     loop = Loop(monkeypatch)
     await loop.send(b"piece", activity=lambda: int(loop.now_s > 2 * IDLE_SECONDS), piece_s=1.1 * BURST_S)
-    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_SECONDS, abs=3 * BURST_S)
+    assert loop.now_s - PIECES * 1.1 * BURST_S == pytest.approx(IDLE_SECONDS / 2, abs=2 * BURST_S)
 
 
-async def test_answers_on_either_path_and_writes_are_activity(store):
+async def test_requests_and_answers_on_either_path_and_writes_are_activity(store):
     context = ApiContext(store, LocalReplica(store))
     activity = store.activity
     for act in (
+        context.admits_any_call,
         lambda: context.encoded_header(1),
         lambda: context.with_header(PutResponse()),
         lambda: fill(store, PutRequest(key=b"a")),

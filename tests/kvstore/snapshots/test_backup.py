@@ -16,6 +16,7 @@ import pytest
 
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import EVENT, LATEST, META_BASE, META_RANGE_TOMBSTONE, is_own
+from kvstore.mvcc.scans import in_slices
 from kvstore.pb import rpc_pb2
 from kvstore.pb.backup_pb2 import SnapshotRequest, SnapshotResponse
 from kvstore.pb.rpc_pb2 import (
@@ -157,7 +158,7 @@ async def test_large_deletes_are_in_it_whole_or_not_at_all(
 
 def test_skipped_records_make_no_step_long() -> None:
     header, records = SnapshotHeader(1, 1, 1, 1, 1, 1, -1, 0), [None] * 10_000
-    assert list(snapshot_pieces(header, records)).count(b"") > 5
+    assert list(snapshot_pieces(header, in_slices(records))).count(b"") > 5
     data = encode_backup(header, records)
     assert not list(SnapshotReader(io.BytesIO(data), len(data)).chunks())
 

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.mvcc.keys import FORMAT, index_prefix, pack_revision
+from kvstore.mvcc.scans import in_slices
 from kvstore.snapshots.backup import (
     _HEADER,
     CHUNK_BYTES,
@@ -18,6 +19,7 @@ from kvstore.snapshots.backup import (
     SnapshotDamaged,
     SnapshotHeader,
     SnapshotReader,
+    SnapshotVerifier,
     SnapshotVersionUnknown,
     _chunk,
     crc32,
@@ -79,7 +81,7 @@ def test_pieces_are_small_and_made_when_asked_for() -> None:
             taken += 1
             yield number.to_bytes(8), b"x" * 100
 
-    pieces = snapshot_pieces(HEADER, many())  # type: ignore[arg-type]
+    pieces = snapshot_pieces(HEADER, in_slices(many()))
     next(pieces)
     assert taken == 0
     sizes = [len(next(pieces)) for _ in range(3)]
@@ -201,3 +203,29 @@ def test_a_newer_version_is_not_called_damaged() -> None:
     fields = bytearray(_HEADER.pack(MAGIC, 3, *HEADER))
     with pytest.raises(SnapshotVersionUnknown, match="version 3"):
         read(bytes(fields) + crc32(fields).to_bytes(4))
+
+
+def verified_while_written(path, data, piece_bytes):
+    with open(path, "wb", buffering=0) as file, open(path, "rb") as written_file:
+        verifier = SnapshotVerifier(written_file)
+        for start in range(0, len(data), piece_bytes):
+            file.write(data[start : start + piece_bytes])
+            verifier.advance(file.tell())
+        return verifier.finish(len(data))
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
+def test_a_growing_file_gets_every_check(tmp_path, piece_bytes):
+    data = in_chunks(SMALL[:1], SMALL[1:3], SMALL[3:])
+    assert verified_while_written(tmp_path / "part", data, piece_bytes) == read(data)[0].summary
+    flipped = [data[:at] + bytes([data[at] ^ 0x10]) + data[at + 1 :] for at in range(len(data))]
+    cut = [data[:length] for length in range(len(data))]
+    for wrong in (*flipped, *cut, data + b"\0", in_chunks(SMALL[1:], SMALL[:1])):
+        with pytest.raises(SnapshotDamaged):
+            verified_while_written(tmp_path / "part", wrong, piece_bytes)
+
+
+def test_a_chunk_is_verified_as_soon_as_it_has_arrived(tmp_path):
+    size = (tmp_path / "part").write_bytes(in_chunks(SMALL[::-1])[:-48])  # without the trailer
+    with open(tmp_path / "part", "rb") as file, pytest.raises(SnapshotDamaged, match="not in order"):
+        SnapshotVerifier(file).advance(size)

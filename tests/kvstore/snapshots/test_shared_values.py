@@ -14,7 +14,7 @@ from kvstore.errors import ApiError
 from kvstore.mvcc import keys, stubs
 from kvstore.pb.command_pb2 import FormatCommand
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from kvstore.snapshots import chunks, shared_values, source
+from kvstore.snapshots import chunks, source
 from kvstore.snapshots.backup import (
     SnapshotDamaged,
     SnapshotHeader,
@@ -157,7 +157,7 @@ def test_a_transfer_resumes_after_any_chunk(
 
 
 async def test_leaving_out_values_has_yield_points(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_values, "SKIPPED_BYTES_MAX", 1)
+    monkeypatch.setattr("kvstore.mvcc.view.SLICE_BYTES", 1)
     with closing(upgraded.open_snapshot()) as held:
         assert sum(not chunk.data for chunk in held.chunks(None)) >= 4
 
@@ -206,7 +206,7 @@ async def test_the_same_is_sent_without_the_compiled_module(upgraded, monkeypatc
 
 async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     checksum = Mock(wraps=zlib.crc32)  # each read is verified
-    monkeypatch.setattr("kvstore.snapshots.records.crc32", lambda value: checksum(bytes(value)))
+    monkeypatch.setattr("kvstore.snapshots.gather.crc32", lambda value: checksum(bytes(value)))
     monkeypatch.setattr("kvstore.storage.value_files.crc32", checksum)
     upgraded._db.files._reader = reader = Mock(wraps=upgraded._db.files._reader)
     await backup(upgraded)

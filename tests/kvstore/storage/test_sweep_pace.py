@@ -19,13 +19,15 @@ def test_beside_clients_a_pause_is_twice_the_turn_unless_space_is_short():
 def test_pauses_end_without_clients_and_return_with_the_first():
     answers = []
     pace = SweepPace(answers.__len__)
+    assert pause_after(pace, 0.002) == 0
+    answers.append(None)
     assert [pause_after(pace, 0.002, each * IDLE_SECONDS) for each in (0, 0.9, 1.1)] == [0.004, 0.004, 0]
     answers.append(None)
     assert pause_after(pace, 0.002, 1.2 * IDLE_SECONDS) == 0.004
 
 
 def test_a_turn_that_follows_no_pause_is_not_late():
-    pace = SweepPace(lambda: 0)
+    pace = SweepPace(itertools.count().__next__)
     pause_after(pace, 0.002)
     assert pace.begin_turn(10.0) > 10.0
     assert pace.begin_turn(20.0) == 20.0

@@ -25,6 +25,7 @@ from kvstore.mvcc.keys import (
     pack_header,
     put_event,
 )
+from kvstore.mvcc.scans import one_by_one
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.results import DeferredDelete
 from kvstore.state import ValueUnavailable
@@ -439,7 +440,7 @@ async def test_a_reader_keeps_the_files_that_it_needs(store, is_view):
     reader = store._view() if is_view else store._db.iterator()
     discard(store, 8)
     await collect(store)
-    assert list(reader.everything() if is_view else reader) == before
+    assert list(one_by_one(reader.everything()) if is_view else reader) == before
     reader.close() if is_view else reader.__exit__()
     await collect(store)
     assert value_bytes(store) == 2 * STORED_BYTES

@@ -18,6 +18,7 @@ from kvstore.mvcc.keys import (
     LATEST,
     LATEST_END,
 )
+from kvstore.mvcc.scans import in_slices
 from kvstore.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -47,7 +48,7 @@ def fill(store: Store, *requests: Any) -> list[object]:
 
 def encode_backup(header, records, *, has_footer=False) -> bytes:
     """Return a whole backup of these records."""
-    data = b"".join(snapshot_pieces(header, records))
+    data = b"".join(snapshot_pieces(header, in_slices(records)))
     return data + snapshot_end(hashlib.sha256(data), len(data), has_footer=has_footer)
 
 

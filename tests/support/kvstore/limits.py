@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from kvstore import slices, store
-from kvstore.mvcc import compaction, deletes, hashing, history, predecessors, ranges, stubs, txn, view
+from kvstore.mvcc import compaction, deletes, hashing, history, predecessors, ranges, scans, stubs, txn, view
 from kvstore.snapshots import chunks, source
 from kvstore.storage import collector, deletion_backlog, sweeper, value_files
 
@@ -36,8 +36,11 @@ OF_A_HISTORY: Limits = [
     ((collector,), "SMALL_FILES_MAX", (1, 8)),
 ]
 OF_A_MOMENT: Limits = [
-    ((ranges, deletes, hashing, history, view, collector, slices), "SLICE_BYTES", (1, 300, 1000, 128 * KIB)),
+    ((scans, deletes, hashing, history, view, collector, slices), "SLICE_BYTES", (1, 300, 1000, 128 * KIB)),
     ((history, ranges), "COUNT_CHUNK", (1, 2, 3, 1024)),
+    ((scans, view), "SLICE_RECORDS", (1, 2, 3, 512)),
+    ((view,), "SOUGHT_MIN", (1, 2, 16)),
+    ((view,), "SLOW_STEP_S", (0, 1)),
     ((view,), "DELETED_AT_ONCE_MAX", (1, 2, 256)),
     ((history,), "VERSIONS_CHUNK", (1, 2, 3, 256)),
     ((history,), "VERSIONS_WALKED_MAX", (1, 2, 3, 16)),

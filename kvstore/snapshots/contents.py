@@ -1,0 +1,62 @@
+"""Which records of a state go into a backup. backup.py has the format of the file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.auth.state import without_token_key
+from kvstore.mvcc.history import event_records, index_records
+from kvstore.mvcc.keys import (
+    EVENT,
+    EVENT_END,
+    INDEX_END,
+    LATEST,
+    LATEST_END,
+    META_ACK_POLICY,
+    META_AUTH,
+    META_LEASE,
+    META_LEASE_CLOCK,
+    META_RANGE_TOMBSTONE,
+    REVISION_BYTES,
+    is_own,
+    leased_meta,
+    pack_revision,
+)
+from kvstore.mvcc.leases import has_lease
+from kvstore.mvcc.scans import Record, Scan, filtered, in_slices
+from kvstore.mvcc.view import SnapshotView
+
+
+def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None) -> Scan:
+    """Scan the records of a state that belong in a backup.
+
+    These are the keys and their history. Records about this member, its cluster, its log, or its pending work
+    are left out. A large delete that has taken effect (kvstore.mvcc.deletes) appears as finished: its deleted
+    records and its range tombstone are left out, and its unwritten key tombstones are added. Tombstones that
+    a delete in progress has written ahead of its revision are left out, since the new cluster's log does not
+    contain that delete. The `ack_policy` of the cluster is added, if it is known.
+    """
+    yield from view.scan(b"", LATEST)
+    yield from view.latest(LATEST, LATEST_END)
+    bound = pack_revision(view.revision + 1, 0)
+    for records in index_records(view):
+        yield from filtered(records, [item for item in records if item[0][-REVISION_BYTES:] < bound])
+    if ack_policy is not None:
+        yield [(META_ACK_POLICY, f"{cluster_id:x} {ack_policy}".encode())]
+    yield from in_slices(_metadata(view))
+    yield from event_records(view, view.revision)
+    yield from view.scan(EVENT_END, b"\xff")
+
+
+def _metadata(view: SnapshotView) -> Iterator[Record | None]:
+    """Yield the `m` records of a backup, and None for each that is left out."""
+    for record, value in view.items(INDEX_END, EVENT):
+        is_left_out = is_own(record) or record == META_ACK_POLICY or record.startswith(META_RANGE_TOMBSTONE)
+        for deleted in view.range_tombstones:
+            names = leased_meta(deleted.lease_id)
+            if deleted.lease_id and record.startswith(names):
+                is_left_out = not has_lease(view, record[len(names) :], deleted.lease_id)
+        if record == META_LEASE_CLOCK:
+            # It is meaningless without leases, and a backup of format 2 must not have it.
+            is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
+        yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
