@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, aclosing, nullcontext
 from http import HTTPStatus
 from itertools import count
@@ -116,7 +116,7 @@ _STATUS: Final = {
 
 PARSED_IN_LOOP_BYTES_MAX: Final = 8 << 10
 """A larger body may take milliseconds to parse, so a thread does that."""
-PART_CHARACTERS: Final = 32 << 10
+PART_BYTES: Final = 64 << 10
 """A large reply is converted in parts of about this size. Other tasks run between them."""
 
 _METADATA: Final = "grpc-metadata-"
@@ -226,17 +226,18 @@ class Gateway:
 
     async def _unary(self, method: Method, call: JsonCall) -> AsyncGenerator[bytes]:
         async with self._until_stop(method):
-            reply = _reply_type(method.path).FromString(await answer(method, call))
-        if reply.ByteSize() <= gateway_json.WHOLE_BYTES_MAX:
-            yield "".join(gateway_json.pieces(reply)).encode()
+            reply = await answer(method, call)
+        is_whole, pieces = len(reply) <= gateway_json.WHOLE_BYTES_MAX, _pieces(method, reply)
+        del reply  # it may be large, and the client slow
+        if is_whole:
+            yield b"".join(pieces)
             return
         yield b""
-        async for part in _parts(reply):
+        async for part in _parts(pieces):
             yield part
 
     async def _stream(self, method: AnyMethod, replies: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
         """Each reply is one line and one chunk, as in etcd: some clients parse chunks, not lines."""
-        reply_type = _reply_type(method.path)
         async with aclosing(replies):
             for number in count():
                 async with self._until_stop(method):  # not around a yield: it would cancel the consumer
@@ -245,7 +246,7 @@ class Gateway:
                     return
                 if number == 0:
                     yield b""
-                parts = [part async for part in _parts(reply_type.FromString(reply))]
+                parts = [part async for part in _parts(_pieces(method, reply))]
                 yield b"".join([b'{"result":', *parts, b"}\n"])
 
     def _until_stop(self, method: AnyMethod) -> AbstractAsyncContextManager[None]:
@@ -253,16 +254,20 @@ class Gateway:
         return self._gate.until_closed() if is_endless else nullcontext()
 
 
-async def _parts(reply: Message) -> AsyncGenerator[bytes]:
-    """Yield a reply as JSON, and let other tasks run between its parts."""
-    part = ""
-    for piece in gateway_json.pieces(reply):
-        if len(part) >= PART_CHARACTERS:
-            yield part.encode()
+def _pieces(method: AnyMethod, reply: bytes) -> Iterator[bytes]:
+    return gateway_json.pieces(_reply_type(method.path).FromString(reply), len(reply))
+
+
+async def _parts(pieces: Iterator[bytes]) -> AsyncGenerator[bytes]:
+    """Join the pieces of a reply into parts, and let other tasks run between these."""
+    part = bytearray()
+    for piece in pieces:
+        if len(part) >= PART_BYTES:
+            yield bytes(part)
             await asyncio.sleep(0)
-            part = ""
+            part.clear()
         part += piece
-    yield part.encode()
+    yield bytes(part)
 
 
 def _error(error: ApiError, *, in_stream: bool = False) -> Response:

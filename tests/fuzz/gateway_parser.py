@@ -33,8 +33,8 @@ def check(data: bytes) -> None:
         assert len(error.message.encode()) < 1_000
         return
     for request in requests:
-        text = "".join(gateway_json.pieces(request_type.FromString(request)))
-        assert parse(text.encode(), request_type) == [request]
+        text = b"".join(gateway_json.pieces(request_type.FromString(request), len(request)))
+        assert parse(text, request_type) == [request]
 
 
 def examples(descriptor, depth: int = 3) -> Iterator[dict]:

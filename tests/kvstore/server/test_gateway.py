@@ -274,9 +274,9 @@ def test_a_large_reply_is_converted_in_small_pieces() -> None:
     for number in range(2_000):
         found.kvs.add(key=b"%d" % number, value=b"\xff" * 20, version=number)
     reply.responses.add().response_put.SetInParent()
-    pieces = [*gateway_json.pieces(reply)]
+    pieces = [*gateway_json.pieces(reply, reply.ByteSize())]
     assert max(map(len, pieces)) < 100
-    assert json.loads("".join(pieces)) == MessageToDict(reply, preserving_proto_field_name=True)
+    assert json.loads(b"".join(pieces)) == MessageToDict(reply, preserving_proto_field_name=True)
 
 
 def test_each_response_of_a_stream_is_one_chunk(server: LocalServer) -> None:
