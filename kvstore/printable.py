@@ -34,7 +34,8 @@ def printable_lines(text: str) -> str:
 
 def printable_json(line: str) -> str:
     """Like `printable`, for a line of JSON: the escapes are JSON's, so its meaning stays the same."""
-    return line if line.isprintable() else re.sub(_IN_A_LINE, lambda match: f"\\u{ord(match[0]):04x}", line)
+    is_safe = "\x7f" not in line if line.isascii() else line.isprintable()  # JSON escapes the other controls
+    return line if is_safe else re.sub(_IN_A_LINE, lambda match: f"\\u{ord(match[0]):04x}", line)
 
 
 def abbreviated(data: bytes, bytes_max: int) -> str:

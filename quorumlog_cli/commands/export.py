@@ -71,16 +71,17 @@ def run_export(args: argparse.Namespace) -> Exit:
         source = await source_of(client._calls)
         output.line(formats.first_line(revision))
         exported, ttls = 0, {0: 0}
+
+        def line_of(kv: KeyValue) -> bytes:
+            restored_from = source.cluster_at(kv.mod_revision) if kv.lease else 0
+            return formats.entry_line(kv, ttls[kv.lease], found.header.cluster_id, restored_from).encode()
+
         with Progress() as progress:
             async for batch in _batches(scan):
                 unknown = {kv.lease for kv in batch if kv.lease not in ttls}
                 for lease, status in (await for_each_lease(client.lease_status, unknown)).items():
                     ttls[lease] = status.ttl_s if status else 0
-                for kv in batch:
-                    restored_from = source.cluster_at(kv.mod_revision)
-                    output.line(
-                        formats.entry_line(kv, ttls[kv.lease], found.header.cluster_id, restored_from)
-                    )
+                output.lines(line_of(kv) for kv in batch)
                 exported += len(batch)
                 if not output.is_terminal:
                     progress.bar("exporting", exported / found.count)

@@ -411,7 +411,7 @@ async def _pages(client: Client, operation: Range, output: Output) -> Any:
 def _print_page(args: argparse.Namespace, output: Output, page: RangeResult) -> None:
     is_range = args.range_end is not None or args.prefix or args.from_key
     if output.is_json:
-        output.json(out.range_json(page))
+        output.json(out.range_json(page), is_list_of_keys=is_range)
     elif output.is_table and not args.count_only:
         out.table_of_kvs(output, page.kvs)
     elif args.print_value_only and not is_range and not args.hex:
@@ -420,8 +420,7 @@ def _print_page(args: argparse.Namespace, output: Output, page: RangeResult) -> 
             if output.is_terminal:
                 output.write(b"\n")
     elif args.print_value_only:
-        for kv in page.kvs:
-            output.line(output.text(kv.value))
+        output.lines(output.text(kv.value) for kv in page.kvs)
     else:
         out.print_range(output, page, count_only=args.count_only, keys_only=args.keys_only)
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from kvstore.printable import printable, printable_lines
+from kvstore.printable import printable, printable_json, printable_lines
 from quorumlog_cli.console.exits import drop_output
 
 if TYPE_CHECKING:
@@ -87,16 +87,29 @@ class Output:
         """Print a line. Only bytes, which `text` returns, may contain line breaks."""
         self.write((text if isinstance(text, bytes) else printable(text).encode()) + b"\n")
 
-    def json(self, value: Any) -> None:
-        """Print one line of JSON. Bytes in `value` become base64, or text if the format is text-json."""
-        import json  # imported late: it takes 5 ms, and plain text does not need it
+    def lines(self, lines: Iterable[bytes]) -> None:
+        """Like `line` for each of them, in one write."""
+        self.write(b"\n".join([*lines, b""]))
 
+    def json(self, value: Any, *, is_list_of_keys: bool = False) -> None:
+        """Print one line of JSON. Bytes in `value` become base64, or text if the format is text-json.
+
+        A list of keys may be long, so orjson encodes it. For other values that is not worth its import, and
+        it refuses some: file names that are not UTF-8, and users' numbers beyond 64 bits.
+        """
         from quorumlog_cli.console import text_json
 
-        if self.format == "text-json":
-            self.line(text_json.dumps(value))
+        is_text = self.format == "text-json"
+        value, convert = (text_json.marked(value), text_json.text_or_base64) if is_text else (value, _base64)
+        if is_list_of_keys:
+            import orjson
+
+            line = orjson.dumps(value, convert).decode()
         else:
-            self.line(json.dumps(value, separators=(",", ":"), default=_base64))
+            import json  # imported late: it takes 5 ms, and plain text does not need it
+
+            line = json.dumps(value, ensure_ascii=not is_text, separators=(",", ":"), default=convert)
+        self.line(printable_json(line).encode())
 
     def table(self, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         """Print aligned columns."""
@@ -147,17 +160,14 @@ def table_of_kvs(output: Output, kvs: Iterable[KeyValue]) -> None:
 
 def print_kvs(output: Output, kvs: Iterable[KeyValue]) -> None:
     """Print keys and values on alternating lines, as etcdctl does."""
-    for kv in kvs:
-        output.line(output.text(kv.key))
-        output.line(output.text(kv.value))
+    output.lines(output.text(data) for kv in kvs for data in (kv.key, kv.value))
 
 
 def print_range(output: Output, result: RangeResult, *, count_only: bool, keys_only: bool) -> None:
     if count_only:
         output.line(str(result.count))
     elif keys_only:
-        for kv in result.kvs:
-            output.line(output.text(kv.key))
+        output.lines(output.text(kv.key) for kv in result.kvs)
     else:
         print_kvs(output, result.kvs)
 
@@ -193,7 +203,7 @@ def print_txn(output: Output, txn: Txn, result: TxnResult) -> None:
 
 
 def _without_zeros(fields: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if value not in (0, "", b"", None, [])}
+    return {name: value for name, value in fields.items() if value}
 
 
 def _base64(data: bytes) -> str:

@@ -29,6 +29,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
+import orjson
+
+from kvstore.printable import printable_json
 from quorumlog_cli.console import text_json
 from quorumlog_cli.console.format import short
 from quorumlog_cli.console.typos import did_you_mean
@@ -85,7 +88,7 @@ class FileLease:
 
 
 def first_line(revision: int) -> str:
-    return text_json.dumps({_VERSION_FIELD: VERSION, "revision": revision})
+    return orjson.dumps({_VERSION_FIELD: VERSION, "revision": revision}).decode()
 
 
 def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0) -> str:
@@ -98,7 +101,7 @@ def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0
         fields.update(lease=f"{kv.lease:x}", ttl_s=ttl_s, cluster=f"{cluster_id:x}", revision=kv.mod_revision)
         if restored_from:
             fields["restored_from"] = f"{restored_from:x}"
-    return text_json.dumps(fields)
+    return printable_json(orjson.dumps(fields, text_json.text_or_base64).decode())
 
 
 class Reader:

@@ -40,3 +40,23 @@ def test_columns_are_aligned_by_their_width_in_a_terminal() -> None:
 def test_complaints(capsys: pytest.CaptureFixture[str]) -> None:
     complain("quorumlog get", "refused: \x1b[2J\nquorumlog get: OK")
     assert capsys.readouterr().err == "quorumlog get: refused: \\x1b[2J\\nquorumlog get: OK\n"
+
+
+@pytest.mark.parametrize("output_format", ["json", "text-json"])
+def test_a_list_of_keys_is_encoded_like_any_other_value(output_format):
+    texts = [
+        b"",
+        b"\0",
+        b"\x7f",
+        bytes(range(1, 32)),
+        b'"\\/',
+        b"\xff",
+        "é\x85\u2028\u202e\U0001f600".encode(),
+    ]
+    for text in texts:
+        value = {"kvs": [{"key": text, "lease": -(2**63)}], "id": 2**64 - 1, "more": True}
+        stream = io.BytesIO()
+        for is_list in (False, True):
+            Output(output_format, is_hex=False, stream=stream).json(value, is_list_of_keys=is_list)
+        plain, compiled = stream.getvalue().decode().splitlines()
+        assert plain == compiled and compiled.isprintable()
