@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 from kvstore.client.errors import ClientError
 from kvstore.client.operations import LARGEST_INT64
-from kvstore.client.results import RangeResult
+
+if TYPE_CHECKING:
+    from kvstore.client.results import RangeResult
+    from kvstore.pb.rpc_pb2 import RangeResponse
+
+Page = TypeVar("Page", "RangeResult", "RangeResponse")
+Page_co = TypeVar("Page_co", covariant=True)
 
 _SHRINK_FACTOR: Final = 32
 """It is large because etcd reads a refused page in full."""
@@ -16,15 +22,13 @@ _SMALL_PAGE_KEYS: Final = 32
 """If a page of at most this many keys times out, its size is not the cause."""
 
 
-class ReadRange(Protocol):
+class ReadRange(Protocol[Page_co]):
     """Reads keys in ascending order, as `Client.range` does."""
 
-    def __call__(
-        self, key: bytes, range_end: bytes, *, limit: int, revision: int
-    ) -> Awaitable[RangeResult]: ...
+    def __call__(self, key: bytes, range_end: bytes, *, limit: int, revision: int) -> Awaitable[Page_co]: ...
 
 
-class Pager:
+class Pager(Generic[Page]):
     """A cursor over the keys in [key, range_end): `while pager.has_more: await pager.read(100)`.
 
     All pages show `revision`, by default that of the first page. With `pin_revision=False` the default is the
@@ -36,7 +40,7 @@ class Pager:
 
     def __init__(
         self,
-        read_range: ReadRange,
+        read_range: ReadRange[Page],
         key: bytes,
         range_end: bytes,
         *,
@@ -44,7 +48,7 @@ class Pager:
         pin_revision: bool = True,
         page_bytes: int = 0,
     ) -> None:
-        self._read_range = read_range
+        self._read_range: ReadRange[Page] = read_range
         self._revision = revision
         self._pin_revision = pin_revision
         self._page_bytes = page_bytes
@@ -55,7 +59,7 @@ class Pager:
         self.has_more = True
         """False if the latest page has reached the end of its range."""
 
-    async def read(self, keys_max: int) -> RangeResult:
+    async def read(self, keys_max: int) -> Page:
         """Return the next page, which has at most `keys_max` keys. Raises ClientError."""
         while True:
             limit = min(keys_max, self._fitting_keys)
@@ -69,7 +73,7 @@ class Pager:
                 self.advance_past(page)
                 return page
 
-    def advance_past(self, page: RangeResult) -> None:
+    def advance_past(self, page: Page) -> None:
         """Move the cursor to the keys that follow `page`."""
         if self._pin_revision and self._revision <= 0:
             self._revision = page.header.revision
@@ -77,12 +81,12 @@ class Pager:
         if self.has_more:
             self.key = page.kvs[-1].key + b"\0"
             if self._page_bytes:
-                self._fitting_keys = max(1, len(page) * self._page_bytes // size_of(page))
+                self._fitting_keys = max(1, len(page.kvs) * self._page_bytes // size_of(page))
 
 
-def size_of(page: RangeResult) -> int:
+def size_of(page: Page) -> int:
     """Return the bytes of a page's keys and values."""
-    return sum(len(kv.key) + len(kv.value) for kv in page)
+    return sum(len(kv.key) + len(kv.value) for kv in page.kvs)
 
 
 def _may_succeed_with_fewer_keys(error: ClientError, limit: int) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import aclosing
 from dataclasses import replace
+from typing import Final
 
 from kvstore.client.arguments import to_bytes
 from kvstore.client.connection import RANGE, REQUIRE_LEADER
@@ -18,25 +20,57 @@ from kvstore.client.errors import (
 from kvstore.client.failover import Failover
 from kvstore.client.operations import Range
 from kvstore.client.pager import Pager, size_of
-from kvstore.client.results import KeyValue, RangeResult, range_from
+from kvstore.client.results import KeyValue, RangeResult, header_from, key_value_from, range_from
+from kvstore.pb.rpc_pb2 import RangeResponse
+
+_CONVERTED_AT_ONCE: Final = 64
+"""Keys that `read_all` converts in one iteration of the event loop. Sending a request takes a few."""
 
 
 async def read_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
     """Send one request. A page that would be too large has fewer keys than the limit."""
+    return range_from(await _request(calls, operation, timeout_s))
+
+
+def _request(calls: Failover, operation: Range, timeout_s: float | None) -> Awaitable[RangeResponse]:
     metadata = () if operation.serializable else REQUIRE_LEADER
-    return range_from(await calls.read(RANGE, operation.to_request(), timeout_s, metadata))
+    return calls.read(RANGE, operation.to_request(), timeout_s, metadata)
 
 
 async def read_pages(
     calls: Failover, operation: Range, timeout_s: float | None
-) -> AsyncGenerator[RangeResult, None]:
+) -> AsyncGenerator[RangeResponse, None]:
     """Yield the whole range. The limit and the timeout apply to each page."""
-    page = await read_page(calls, operation, timeout_s)
+    page = await _request(calls, operation, timeout_s)
     yield page
-    pager = _pager_after(calls, page, operation, timeout_s)
-    while pager.has_more:
-        page = await pager.read(operation.limit)
-        yield page
+    if page.more:
+        pager = _pager_after(calls, page, operation, timeout_s)
+        while pager.has_more:
+            yield await pager.read(operation.limit)
+
+
+async def read_all(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
+    """Return the pages of `read_pages` as one. Each is converted while the member reads the next."""
+    kvs: list[KeyValue] = []
+
+    async def convert(page: RangeResponse) -> None:
+        for start in range(0, len(page.kvs), _CONVERTED_AT_ONCE):
+            if start:
+                await asyncio.sleep(0)
+            kvs.extend(map(key_value_from, page.kvs[start : start + _CONVERTED_AT_ONCE]))
+
+    async with aclosing(read_pages(calls, operation, timeout_s)) as pages:
+        page = await anext(pages)
+        header = header_from(page.header)
+        while page.more and page.kvs:
+            converting = asyncio.create_task(convert(page))
+            try:
+                page = await anext(pages)
+                await converting
+            finally:
+                converting.cancel()
+    await convert(page)
+    return RangeResult(header, tuple(kvs), more=False, count=len(kvs))
 
 
 async def read_up_to_limit(
@@ -45,9 +79,9 @@ async def read_up_to_limit(
     """Like `read_page`, but if a page in key order is short, fetch the rest. The timeout and `bytes_max`
     apply to all pages together."""
     deadline = calls.deadline(timeout_s)
-    first = await read_page(calls, operation, timeout_s)
+    first = await _request(calls, operation, timeout_s)
     if not _needs_rest(first, operation):
-        return first
+        return range_from(first)
     try:
         async with asyncio.timeout(deadline.left_s):
             while True:
@@ -57,7 +91,7 @@ async def read_up_to_limit(
                     if error.message != COMPACTED_TEXT:
                         raise
                 # Start over. This fails if the compacted revision was the caller's choice.
-                first = await read_page(calls, operation, timeout_s)
+                first = await _request(calls, operation, timeout_s)
     except TimeoutError:
         raise Unavailable(
             f"only a part of the keys arrived within {deadline.limit_s:g} s: retry with a smaller limit "
@@ -67,27 +101,29 @@ async def read_up_to_limit(
 
 
 async def _with_rest(
-    calls: Failover, first: RangeResult, operation: Range, timeout_s: float | None, bytes_max: int
+    calls: Failover, first: RangeResponse, operation: Range, timeout_s: float | None, bytes_max: int
 ) -> RangeResult:
     """Return the page `first`, extended by the following pages up to the operation's limit."""
     kvs: list[KeyValue] = []
     page, size_bytes = first, 0
     pager = _pager_after(calls, first, operation, timeout_s)
     while True:
-        kvs += page.kvs
+        kvs += map(key_value_from, page.kvs)
         size_bytes += size_of(page)
         if size_bytes > bytes_max:
             sizes = f"{size_bytes} vs. {bytes_max}"
             raise RequestRefused(f"{RESPONSE_TOO_LARGE} ({sizes})", code="RESOURCE_EXHAUSTED")
         if not pager.has_more or len(kvs) >= operation.limit:
-            return replace(first, kvs=tuple(kvs), more=page.more)
+            return RangeResult(header_from(first.header), tuple(kvs), page.more, first.count)
         page = await pager.read(operation.limit - len(kvs))
 
 
-def _pager_after(calls: Failover, first: RangeResult, operation: Range, timeout_s: float | None) -> Pager:
+def _pager_after(
+    calls: Failover, first: RangeResponse, operation: Range, timeout_s: float | None
+) -> Pager[RangeResponse]:
     """Return a pager for the keys that follow the page `first`."""
 
-    async def read_range(key: bytes, range_end: bytes, *, limit: int, revision: int) -> RangeResult:
+    async def read_range(key: bytes, range_end: bytes, *, limit: int, revision: int) -> RangeResponse:
         rest = replace(operation, key=key, range_end=range_end, limit=limit, revision=revision)
         return await _read_next_page(calls, rest, timeout_s)
 
@@ -97,17 +133,17 @@ def _pager_after(calls: Failover, first: RangeResult, operation: Range, timeout_
     return pager
 
 
-async def _read_next_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
-    """Like `read_page`, but after a failover, wait for a member that has yet to reach the revision."""
+async def _read_next_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResponse:
+    """Like `_request`, but after a failover, wait for a member that has yet to reach the revision."""
     try:
-        return await read_page(calls, operation, timeout_s)
+        return await _request(calls, operation, timeout_s)
     except RequestRefused as error:
         if not (operation.serializable and error.message == FUTURE_REVISION_TEXT):
             raise
-    return await read_page(calls, replace(operation, serializable=False), timeout_s)
+    return await _request(calls, replace(operation, serializable=False), timeout_s)
 
 
-def _needs_rest(page: RangeResult, operation: Range) -> bool:
+def _needs_rest(page: RangeResponse, operation: Range) -> bool:
     """Whether `page` ended before the limit, and the read can resume after its last key."""
     is_in_key_order = operation.sort_target == "KEY" and operation.sort_order in ("NONE", "ASCEND")
-    return is_in_key_order and page.more and 0 < len(page) < operation.limit
+    return is_in_key_order and page.more and 0 < len(page.kvs) < operation.limit

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.client import Client, RequestRefused, Unavailable
-from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeResponse
 from kvstore.server import ApiContext, build_methods
 from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
 from tests.support.kvstore.helpers import fill
@@ -90,9 +90,16 @@ async def test_the_size_limit_is_for_all_pages_together(endpoint, shorten_pages)
             await client.range("k", "l", limit=16)
 
 
-async def test_the_timeout_is_for_all_pages_together(client, shorten_pages, monkeypatch):
-    shorten_pages()
-    short = await anext(client.range_pages("k", "l"))
-    monkeypatch.setattr("kvstore.client.ranges.read_page", lambda *_: asyncio.sleep(0.01, short))
+async def test_the_timeout_is_for_all_pages_together(client, monkeypatch):
+    short = RangeResponse(kvs=[{"key": b"k"}], more=True)
+    monkeypatch.setattr("kvstore.client.ranges._request", lambda *_: asyncio.sleep(0.01, short))
     with pytest.raises(Unavailable, match=r"only a part of the keys arrived within 0\.05 s"):
         await client.range("k", "l", limit=1000, timeout_s=0.05)
+
+
+async def test_a_prefix_is_read_whole_and_in_order_despite_writes(client, shorten_pages, monkeypatch):
+    whole = await client.range("k", "l")
+    monkeypatch.setattr("kvstore.client.ranges._CONVERTED_AT_ONCE", 1)
+    short_pages = shorten_pages(PutRequest(key=b"k10a"), DeleteRangeRequest(key=b"k11"))
+    assert await client.get_prefix("k") == whole
+    assert len(short_pages) > 3
