@@ -151,7 +151,7 @@ class Actions:
 
         async def decide(workflow: Workflow) -> Decision:
             nonlocal effect
-            decision, effect = holds.release(workflow.run, (await workflow.stored()).transaction.last_error)
+            decision, effect = holds.release(workflow.run, *await self._attention_and_restore(workflow))
             workflow.action = "release"
             return decision
 
@@ -167,7 +167,7 @@ class Actions:
 
         async def decide(workflow: Workflow) -> Decision:
             nonlocal effect
-            decision, effect = holds.accept(workflow.run, (await workflow.stored()).transaction.last_error)
+            decision, effect = holds.accept(workflow.run, *await self._attention_and_restore(workflow))
             workflow.action = "accept"
             return decision
 
@@ -176,6 +176,10 @@ class Actions:
         except NotRunning:
             raise Conflict(f"workflow {self._gid} has ended") from None
         return [effect]
+
+    async def _attention_and_restore(self, workflow: Workflow) -> tuple[str, int]:
+        transaction = (await workflow.stored()).transaction
+        return transaction.last_error, self._flows.list_before_unix_s(transaction, workflow.run)
 
     async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
         async def explained(workflow: Workflow) -> Decision:

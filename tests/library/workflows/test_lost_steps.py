@@ -175,6 +175,24 @@ async def test_a_step_without_a_barrier_repeats_only_with_consent(world: World, 
 
 
 @virtually
+async def test_a_release_allows_nothing_after_the_next_restore(world: World, shop: Shop) -> None:
+    async def order(run: Run) -> None:
+        await shop.book(run, "charge")
+        await run.receive("approval")
+        await run.receive("approval")
+        await run.step(shop.do, None, "mail")
+        await shop.book(run, "ship")
+
+    await restore_after(None, world, order)
+    await resend_approval(world)
+    await act(world, "release?")
+    await restore_after(approve, world, order)
+    await approve(world)
+    await assert_held(world, order, holds.MAY_REPEAT)
+    assert shop.ledger == ["charge", "mail", "ship"]
+
+
+@virtually
 async def test_a_new_message_is_not_taken_for_a_lost_one(world: World, shop: Shop) -> None:
     async def account(run: Run) -> None:
         await shop.book(run, await run.receive("deposit"))

@@ -78,13 +78,13 @@ class LostSteps:
         self._may_repeat = self._may_end = False
 
     def receive(self, entries: Iterable[Entry]) -> None:
-        """Note what operators have allowed."""
+        """Note what operators have allowed since the last restore."""
         for entry in entries if self._before_unix_s else ():
             if entry.kind in ("begun", "call"):
                 self._begun.add(entry.id)
             elif entry.kind in OUTCOME_KINDS:
                 self._ended.add(entry.id)
-            elif entry.kind == "retry":
+            elif (entry.kind, entry.data) == ("retry", str(self._before_unix_s)):
                 self._accepted |= self._begun if entry.type == holds.ACCEPT_STEP else set()
                 self._may_repeat |= entry.type == holds.RESENT
                 self._may_end |= (entry.type, entry.name) == (ROLLBACK, holds.ACCEPT_END)
