@@ -470,7 +470,8 @@ async def test_a_lock_says_that_no_server_answers_in_time(key: str) -> None:
 async def test_of_those_that_do_not_wait_one_gets_the_lock(endpoint: str, key: str) -> None:
     async with Client(endpoint) as client, AsyncExitStack() as stack:
         locks = [client.lock(key, timeout_s=0) for _ in range(5)]
-        found = await asyncio.gather(*map(stack.enter_async_context, locks), return_exceptions=True)
+        async with asyncio.timeout(20):
+            found = await asyncio.gather(*map(stack.enter_async_context, locks), return_exceptions=True)
         (holder,) = (each for each in found if not isinstance(each, LockTimeout))
         assert isinstance(holder, Lock) and holder.is_held
         assert [(kv.key, kv.create_revision) for kv in await client.get_prefix(key)] == [

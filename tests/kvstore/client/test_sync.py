@@ -119,7 +119,8 @@ def test_threads_and_a_fork_share_a_client(etcd: str, key: str, prelude: str, lo
 IMPORTS = """
 import sys
 from contextlib import suppress
-from kvstore.client import ClientError, SyncClient
+from kvstore.client.errors import ClientError
+from kvstore.client.sync import SyncClient
 
 key, known = sys.argv[2], set(sys.modules)
 with SyncClient(sys.argv[1].replace("127.0.0.1", "localhost")) as client:
