@@ -8,9 +8,10 @@ import pytest
 
 from coordinator.storage import workflows
 from quorumlog import Rejected, Run
+from quorumlog._protocol.holds import ROLLBACK_HELD
 from quorumlog.deploy_check.journals import ReadOnlyTransport, read_page, with_whole_journal
 from quorumlog.workflows.journal.connection import Connection
-from tests.library.workflows.world import World, running, until, virtually
+from tests.library.workflows.world import World, run_for, running, until, virtually
 from tests.support.coordinator.without_journal import store_without_journal
 
 
@@ -54,6 +55,22 @@ async def test_a_journal_that_is_replaced_between_its_pages_is_read_anew(world: 
         await flow.send_message("1", "next")
         await flow.result("1")
         assert (await with_whole_journal(connection, cut))["is"] == "over"
+
+
+@virtually
+async def test_a_hold_after_a_restore_is_no_halt_that_would_excuse_a_wrong_deploy(world: World) -> None:
+    async def order(run: Run) -> None:
+        await run.receive("approval")
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await until(lambda: world.journal("1", "wait"))
+    await world.restore(world.backup())
+    await world.cancel("1")
+    await run_for(1, world, order)
+    assert (await world.attention("1")).startswith(ROLLBACK_HELD)
+    (found,) = (await read_page(connection_to(world)))["workflows"]
+    assert not found["halted"]
 
 
 @pytest.mark.parametrize(
