@@ -56,6 +56,13 @@ def test_the_result_has_its_type_and_a_rollback_is_raised() -> None:
     assert (raised.value.reason, raised.value.may_be_committed) == ("too late", False)
 
 
+def test_another_event_loop_may_start_a_workflow_but_not_wait_for_it() -> None:
+    messages = {"day": [PARCEL.day]}
+    assert run_once(order, start=lambda: asyncio.run(order.start("order-1")), messages=messages) == PARCEL
+    with pytest.raises(RuntimeError, match="order-1 cannot run while another event loop waits"):
+        run_once(order, start=lambda: asyncio.run(asyncio.wait_for(order.run("order-1"), 20)))
+
+
 def test_a_bug_is_raised_or_is_the_cause() -> None:
     def divide() -> float:
         return 1 / 0
@@ -162,6 +169,15 @@ async def test_a_test_with_an_event_loop_gets_it_back_as_it_was() -> None:
         while not ticks:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     assert ticking.cancel()
+
+
+def test_a_borrowed_loop_leaves_no_hooks_behind() -> None:
+    async def borrow() -> None:
+        run_once(order, messages={"day": [PARCEL.day]})
+
+    before = sys.get_asyncgen_hooks()
+    asyncio.run(borrow())
+    assert sys.get_asyncgen_hooks() == before
 
 
 def test_the_tests_of_the_example(tmp_path, monkeypatch) -> None:

@@ -12,10 +12,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, Final, cast
 from unittest.mock import patch
 
 from .io_loop import Call, IoLoop, new_future, shared_loop
+
+_STATE_OF_RUN: Final = ("_thread_id", "_stopping", "_old_agen_hooks")
+"""The attributes that `run_forever` resets when it returns. Python 3.13 has added the last."""
 
 
 @contextmanager
@@ -39,7 +42,8 @@ def loop_of_test() -> Iterator[IoLoop]:
 @contextmanager
 def _paused(loop: Any) -> Iterator[None]:
     """Make a running loop look stopped, so that the block can run it."""
-    task, state, ready = asyncio.current_task(), (loop._thread_id, loop._stopping), len(loop._ready)
+    task, ready = asyncio.current_task(), len(loop._ready)
+    state = {name: value for name, value in vars(loop).items() if name in _STATE_OF_RUN}
     if task is not None:
         asyncio.tasks._leave_task(loop, task)
     asyncio._set_running_loop(None)
@@ -49,7 +53,7 @@ def _paused(loop: Any) -> Iterator[None]:
     finally:
         # The interrupted iteration has counted its callbacks, and the block has run them.
         loop._ready.extend(asyncio.Handle(lambda: None, (), loop) for _ in range(ready))
-        loop._thread_id, loop._stopping = state
+        vars(loop).update(state)
         asyncio._set_running_loop(loop)
         if task is not None:
             asyncio.tasks._enter_task(loop, task)

@@ -26,7 +26,7 @@ from ..workflows.signals import Gone
 from ..workflows.steps.invocations import Invocation
 from ..workflows.worker.worker import Worker
 from .faults import Action, Event, Kind, writes_of
-from .io_loop import CANCEL_S_MAX
+from .io_loop import CANCEL_S_MAX, IoLoop
 from .relay import SimulatedRelay
 from .world import TIMED, TimedAttempt
 
@@ -78,7 +78,7 @@ class Process:
     def client_of(self, owner: object, service: str, cluster: Cluster) -> ServiceClient:
         """Return what sends a client's requests to the coordinator in memory."""
         if owner not in self._clients:
-            self._clients[owner] = ServiceClient(service, self, cluster, Context())
+            self._clients[owner] = _Client(service, self, cluster, Context())
         return self._clients[owner]
 
     async def _open(self, worker: Worker) -> None:
@@ -192,6 +192,18 @@ class Process:
             self.simulation.setup.rounds is None
             and self._coordinator.records[gid].run.generation >= ROUNDS_MAX
         )
+
+
+class _Client(ServiceClient):
+    """A client that does not wait on another event loop, since the test's own is stopped meanwhile."""
+
+    async def wait(self, gid: str) -> Ended | None:
+        if not isinstance(asyncio.get_running_loop(), IoLoop):
+            raise RuntimeError(
+                f"the workflow {gid} cannot run while another event loop waits for it, such as that of a"
+                " TestClient. Define the caller with `async def`, and use httpx.ASGITransport for a route"
+            )
+        return await super().wait(gid)
 
 
 class _Observed(Execution):
