@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX, KeyScan, add_scan_options
@@ -18,10 +17,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client, KeyValue
 
 _COMMAND = "quorumlog export"
-
-_PENDING_KEYS_MAX = 1000
-_PENDING_BYTES_MAX = 4 * 1024 * 1024
-"""Keys wait in memory, so that the TTLs of their leases can be requested concurrently."""
 
 _HELP = """\
 Print all keys, or KEY, or the keys from KEY up to but excluding RANGE_END, as they are at one revision.
@@ -77,7 +72,9 @@ def run_export(args: argparse.Namespace) -> Exit:
             return formats.entry_line(kv, ttls[kv.lease], found.header.cluster_id, restored_from).encode()
 
         with Progress() as progress:
-            async for batch in _batches(scan):
+            async for page in scan.pages():
+                if not (batch := list(page)):
+                    continue
                 unknown = {kv.lease for kv in batch if kv.lease not in ttls}
                 for lease, status in (await for_each_lease(client.lease_status, unknown)).items():
                     ttls[lease] = status.ttl_s if status else 0
@@ -94,16 +91,3 @@ def run_export(args: argparse.Namespace) -> Exit:
         return Exit.OK
 
     return run(args, action, is_write=False, response_bytes_max=RESPONSE_BYTES_MAX)
-
-
-async def _batches(scan: KeyScan) -> AsyncIterator[list[KeyValue]]:
-    batch: list[KeyValue] = []
-    size_bytes = 0
-    async for kv in scan:
-        batch.append(kv)
-        size_bytes += len(kv.key) + len(kv.value)
-        if len(batch) == _PENDING_KEYS_MAX or size_bytes >= _PENDING_BYTES_MAX:
-            yield batch
-            batch, size_bytes = [], 0
-    if batch:
-        yield batch

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -53,6 +53,8 @@ class KeyScan:
         """The lowest key that is still wanted; None if there is none."""
         self._range_end = range_end
         self._include_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
+        self._used = 1
+        """How many keys of the latest page were not skipped."""
         self.has_hidden = False
         """Whether any of the coordinator's records were left out."""
 
@@ -63,21 +65,26 @@ class KeyScan:
         self._next = None if is_last else end
 
     async def __aiter__(self) -> AsyncIterator[KeyValue]:
-        limit = _READ_AHEAD_KEYS
+        async for page in self.pages():
+            for kv in page:
+                yield kv
+
+    async def pages(self) -> AsyncIterator[Iterator[KeyValue]]:
+        """Yield the keys a page at a time. Take all of a page before the next."""
         while self._next is not None and self._pager.has_more:
             self._pager.key = self._next
-            page = await self._pager.read(limit)
-            used = 0
-            for kv in page.kvs:
-                if not self._is_wanted(kv.key):
-                    continue
-                self._next, used = kv.key + b"\0", used + 1
-                if self._include_reserved or not kv.key.startswith(RESERVED_PREFIX):
-                    yield kv
-                else:
-                    self.has_hidden = True
-                    self.skip(RESERVED_PREFIX)
-            limit = min(used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX)
+            page = await self._pager.read(min(self._used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX))
+            yield self._wanted(page.kvs)
 
-    def _is_wanted(self, key: bytes) -> bool:
-        return self._next is not None and key >= self._next
+    def _wanted(self, kvs: Iterable[KeyValue]) -> Iterator[KeyValue]:
+        self._used = 0
+        for kv in kvs:
+            if self._next is None or kv.key < self._next:
+                continue
+            self._next = kv.key + b"\0"
+            self._used += 1
+            if self._include_reserved or not kv.key.startswith(RESERVED_PREFIX):
+                yield kv
+            else:
+                self.has_hidden = True
+                self.skip(RESERVED_PREFIX)

@@ -222,16 +222,16 @@ def header_json(header: Header) -> dict[str, Any]:
 
 
 def kv_json(kv: KeyValue) -> dict[str, Any]:
-    return _without_zeros(
-        {
-            "key": kv.key,
-            "create_revision": kv.create_revision,
-            "mod_revision": kv.mod_revision,
-            "version": kv.version,
-            "value": kv.value,
-            "lease": kv.lease,
-        }
-    )
+    fields = {
+        "key": kv.key,
+        "create_revision": kv.create_revision,
+        "mod_revision": kv.mod_revision,
+        "version": kv.version,
+        "value": kv.value,
+    }
+    if kv.lease:
+        fields["lease"] = kv.lease
+    return fields if all(fields.values()) else _without_zeros(fields)
 
 
 def event_json(event: WatchEvent) -> dict[str, Any]:

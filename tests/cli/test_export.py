@@ -403,7 +403,7 @@ def test_a_key_with_a_lease_has_one_complete_line(run, client, key) -> None:
 
 
 def test_a_filtered_export_moves_to_a_compacted_cluster(run, client, ours, key, file, monkeypatch) -> None:
-    monkeypatch.setattr("quorumlog_cli.commands.export._PENDING_KEYS_MAX", 2)
+    monkeypatch.setattr("quorumlog_cli.commands.key_scan._PAGE_KEYS_MAX", 2)
     client.txn(Txn().then(*(Put(f"{key}{n}", ttl_s=600 + n) for n in range(3))))
     file.write_text("".join(line for line in run("export", key, "--prefix")[1].splitlines() if key in line))
     with SyncClient(ours, timeout_s=60) as target:
