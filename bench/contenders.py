@@ -23,6 +23,7 @@ from quorumlog_cli.bench.cpu import cpu_s
 from quorumlog_cli.bench.figures import Options
 from tests.support.cluster.cluster import Kind, LocalCluster, etcd_version
 
+FILL_PREFIX = b"fill/"
 FILL_KEYS = 100
 """Keys in each txn. etcd accepts up to 128 operations."""
 FILL_IN_FLIGHT = 8
@@ -119,7 +120,7 @@ class ServerCluster:
     def fill(self, keys: int, value_bytes: int) -> list[float]:
         """Write this many keys. Return the memory that each member then uses, in MiB."""
         leader = self._turns.resume()
-        asyncio.run(_fill(self._cluster.members[leader].endpoint, keys, value_bytes))
+        asyncio.run(write_keys(self._cluster.members[leader].endpoint, keys, value_bytes))
         self._turns.check_members()
         found = [rss_mib(member.pid) for member in self._cluster.members]
         self._turns.pause()
@@ -159,7 +160,7 @@ class ServerCluster:
         self._cluster.close()
 
 
-async def _fill(endpoint: str, keys: int, value_bytes: int) -> None:
+async def write_keys(endpoint: str, keys: int, value_bytes: int) -> None:
     """Write `keys` keys, several in each txn, with several txns in flight."""
     value = os.urandom(value_bytes)
     firsts = iter(range(0, keys, FILL_KEYS))
@@ -168,7 +169,9 @@ async def _fill(endpoint: str, keys: int, value_bytes: int) -> None:
         async def write() -> None:
             for first in firsts:
                 numbers = range(first, min(first + FILL_KEYS, keys))
-                await client.txn(Txn().then(*(Put(b"fill/%09d" % number, value) for number in numbers)))
+                await client.txn(
+                    Txn().then(*(Put(FILL_PREFIX + b"%09d" % number, value) for number in numbers))
+                )
 
         await asyncio.gather(*(write() for _ in range(FILL_IN_FLIGHT)))
 
