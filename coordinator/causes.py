@@ -50,10 +50,16 @@ def workflow_failure(transaction: Transaction) -> str:
     return f"workflow {call.function} of {call.service}: {_summary(transaction.last_error)}"
 
 
+def failing_step(report: str) -> str:
+    """Return the name or the URL of the step that a worker reports as failing; "" if it reports none."""
+    failing = _FAILING_STEP.match(report)
+    return redact(failing["step"]) if failing else ""
+
+
 def _summary(report: str) -> str:
     """Return the part of a report that is the same for all workflows that fail in the same way."""
     if failing := _FAILING_STEP.match(report):
-        step = redact(failing["step"])
+        step = failing_step(report)
         summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"
     else:
         clause = _FIRST_CLAUSE.match(report)

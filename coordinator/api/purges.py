@@ -39,7 +39,7 @@ class Purges:
         if len(query.gids) > PAGE_MAX:
             raise BadRequest(f"give at most {PAGE_MAX} ids")
         if query.status is not None and not query.status.is_final:
-            raise BadRequest("only finished transactions can be purged: status must be succeed or failed")
+            raise BadRequest(f"only finished transactions can be purged: status cannot be {query.status}")
         for name in ("until", "finished_before"):
             if params.text(name) and params.time_unix_ms(name) <= 0:  # 0 would stand for no limit
                 raise BadRequest(f"{name} must be later than 1970")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -14,7 +14,7 @@ from coordinator.models import MODELS
 from coordinator.scope import Scope
 from coordinator.storage.queries import Query
 from coordinator.storage.workflows import RunState
-from coordinator.transaction import Status, Transaction
+from coordinator.transaction import ShownStatus, Status, Transaction
 
 FILTERS: Final = (
     "id",
@@ -33,8 +33,13 @@ FILTERS: Final = (
     "order",
 )
 
-STATUSES: Final = {"": None, **{status.value: status for status in Status}, "succeeded": Status.SUCCEED}
-"""The values of the status filter. `succeeded` is accepted for DTM's `succeed`, which is easily mistyped."""
+STATUSES: Final[Mapping[str, Status | ShownStatus | None]] = {
+    "": None,
+    **{status.value: status for status in ShownStatus},
+    **{status.value: status for status in Status},
+    "succeeded": Status.SUCCEED,
+}
+"""The values of the status filter: the words for people, and DTM's."""
 _MODELS: Final = {model: model for model in ("", *MODELS)}
 _STATES: Final = {"": None, **{state.value: state for state in RunState}}
 _ORDERS: Final = {"": True, "newest": True, "oldest": False}

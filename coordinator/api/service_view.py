@@ -21,6 +21,8 @@ class ServiceView:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self.unix_ms = coordinator.unix_ms
+        self.now = coordinator.now
+        self.state = coordinator.state
         self.whereabouts = coordinator.whereabouts
 
     def waits_for(self, transaction: Transaction) -> Participant | None:
@@ -31,7 +33,7 @@ class ServiceView:
         text, found = self._coordinator.attention(transaction), self._coordinator.waits_for(transaction)
         return text.replace(found.reason, HIDDEN_REASON) if found and found.reason else text
 
-    async def state(self, scope: Scope) -> State:
+    async def state_of(self, scope: Scope) -> State:
         """Return the state with only a service's transactions, and the participants for which they wait.
 
         Suspended workflows are counted without being read, since there may be millions.

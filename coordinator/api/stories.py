@@ -78,8 +78,15 @@ class Stories:
         """Of a workflow that the token does not reach, only the id is shown."""
         other = await peek(self._coordinator.workflows, gid)
         if other is None or not scope.reaches(other.service):
-            return {"gid": gid, "function": None, "status": None}
-        return {"gid": gid, "function": next(iter(other.tags), None), "status": other.status.value}
+            return {"gid": gid, "function": None, "status": None, "shown_status": None}
+        shown = other.shown_status(needs_attention=bool(self._coordinator.attention(other)))
+        return {
+            "gid": gid,
+            "function": next(iter(other.tags), None),
+            "status": other.status.value,
+            "shown_status": shown.value,
+            "may_be_committed": other.may_be_committed,
+        }
 
 
 class _View:

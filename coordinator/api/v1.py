@@ -28,6 +28,7 @@ from coordinator.storage import workflows
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
 from coordinator.workflows.inspection import as_shown, inspect, without_values
+from coordinator.workflows.story import open_steps
 from coordinator.workflows.timeline import with_steps
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 
@@ -145,7 +146,7 @@ class V1:
     async def status(self, request: Request) -> Response:
         coordinator, scope = self._coordinator, request.scope
         if scope.service:  # without the damaged records, whose service is unknown
-            return answer(views.state(await ServiceView(coordinator).state(scope), self._version, {}))
+            return answer(views.state(await ServiceView(coordinator).state_of(scope), self._version, {}))
         return answer(views.state(coordinator.state(), self._version, await coordinator.unreadable()))
 
     async def ready(self, request: Request) -> Response:
@@ -187,8 +188,11 @@ class V1:
         found = await inspect(self._coordinator.workflows, transaction)
         shown = without_values(transaction) if found.is_hidden else transaction
         with_calls, timeline = with_steps(shown, found.story.steps, timeline, is_hidden=found.is_hidden)
-        details = views.details(with_calls, timeline, context, with_payloads=with_payloads)
-        return details | views.summary(shown, context)  # its worker decides when failures need attention
+        waits = (step for step in open_steps(found.story.steps) if step.type in ("event", "message"))
+        expected = next((f"{step.type} {step.name}".rstrip() for step in waits), "")
+        return views.details(
+            shown, timeline, context, with_payloads=with_payloads, with_calls=with_calls, expected=expected
+        )
 
 
 def _reason(request: Request) -> str:

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeAlias
 
+from coordinator.api import explanations, step_states
+from coordinator.api.explanations import Situation
 from coordinator.coordinator import why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
@@ -33,6 +35,10 @@ class Context(Protocol):
     """What `Coordinator` knows about a transaction beyond its state."""
 
     def unix_ms(self, at: int) -> int: ...
+
+    def now(self) -> int: ...
+
+    def state(self) -> State: ...
 
     def attention(self, transaction: Transaction) -> str: ...
 
@@ -154,13 +160,32 @@ def dtm_topic(topic: Topic) -> Json:
 
 def summary(transaction: Transaction, context: Context) -> Json:
     """Return the fields that a list of transactions shows."""
+    situation = _situation(transaction, context)
+    awaited = explanations.awaited_calls(transaction, situation.now)
+    return _summary(situation, context) | {"explanation": _explanation(situation, awaited)}
+
+
+def _situation(transaction: Transaction, context: Context) -> Situation:
+    return Situation(
+        transaction,
+        context.attention(transaction),
+        context.waits_for(transaction),
+        context.whereabouts(transaction),
+        explanations.obstacle(context.state()),
+        context.now(),
+        context.unix_ms,
+    )
+
+
+def _summary(situation: Situation, context: Context) -> Json:
+    transaction = situation.transaction
     has_due = not transaction.status.is_final and transaction.due < NEVER
-    participant, whereabouts = context.waits_for(transaction), context.whereabouts(transaction)
+    participant, whereabouts = situation.participant, situation.where
     return {
         "gid": transaction.gid,
         "type": transaction.model,
         "status": transaction.status.value,
-        "attention": context.attention(transaction),
+        "attention": situation.attention,
         "waits_for": None if participant is None else _participant(participant),
         "runs_in": None if whereabouts is None else whereabouts._asdict(),
         "tags": list(transaction.tags),
@@ -177,17 +202,70 @@ def summary(transaction: Transaction, context: Context) -> Json:
     }
 
 
-def details(
-    transaction: Transaction, timeline: list[Attempt], context: Context, *, with_payloads: bool
+def _explanation(situation: Situation, awaited: Sequence[CallKey], expected: str = "") -> Json:
+    transaction, failure = situation.transaction, ""
+    if key := explanations.failing_call(transaction, awaited):
+        call = transaction.call(key)
+        failure = f"{key}: {call.last_result}, {call.failures} in a row"
+    event = explanations.next_event(situation, awaited)
+    return {
+        "status": transaction.shown_status(needs_attention=bool(situation.attention)).value,
+        "failure": failure,
+        "next": event.text,
+        "next_time": rfc3339(event.unix_ms),
+        **explanations.advice(situation, awaited, expected)._asdict(),
+        "committed": explanations.committed(transaction),
+        "no_rollback": explanations.why_no_rollback(situation),
+    }
+
+
+def _explained_steps(
+    situation: Situation, with_calls: Transaction, timeline: Sequence[Attempt], waiting: Collection[CallKey]
 ) -> Json:
-    """Return everything about a transaction."""
+    """`waiting` are the calls that an operator can repair."""
+
+    def view(step: step_states.Step, state: str = "") -> Json:
+        return {
+            "name": str(step.key),
+            "state": state or step.state,
+            "attempts": step.call.attempts,
+            "url": step.url,
+            "can_repair": step.key in waiting and step.call.was_made and not step.call.is_running,
+        }
+
+    steps = step_states.all_steps(with_calls, timeline)
+    relevant = step_states.relevant(with_calls, steps)
+    return {
+        "progress": explanations.progress(situation, relevant),
+        "steps": [*map(view, relevant)],
+        "compensations": [*map(view, step_states.compensations(with_calls, steps))],
+        "left_standing": [view(*each) for each in step_states.left_standing(with_calls, steps)],
+    }
+
+
+def details(
+    transaction: Transaction,
+    timeline: list[Attempt],
+    context: Context,
+    *,
+    with_payloads: bool,
+    with_calls: Transaction | None = None,
+    expected: str = "",
+) -> Json:
+    """Return everything about a transaction.
+
+    For a workflow, `with_calls` has its steps as calls, and `expected` names what it waits to receive.
+    """
+    situation = _situation(transaction, context)
+    awaited = dict.fromkeys(explanations.awaited_calls(transaction, situation.now))
+    attempts = explanations.next_attempts(situation, [*awaited])
+    transaction = with_calls or transaction
     rows = list(_rows(transaction))
     for key in reversed(CHECK_BACKS):
         if check_back := transaction.calls.get(key):
             rows.insert(0, _Row(key, redact_url(transaction.url(key)), "", check_back))
     calls = []
     for key, url, payload, call in rows:
-        retry_at = call.retry_at if call.status is CallStatus.PREPARED and not call.is_running else 0
         row: Json = {
             "branch": key.branch_id,
             "op": key.op,
@@ -197,7 +275,7 @@ def details(
             "failures": call.failures,
             "running": call.is_running and not call.is_write_ahead,
             "last_result": call.last_result.value if call.last_result else None,
-            "next_attempt": rfc3339(context.unix_ms(retry_at)),
+            "next_attempt": rfc3339(context.unix_ms(attempts.get(key, 0))),
             "ended": rfc3339(call.ended_unix_ms),
         }
         if with_payloads:
@@ -205,7 +283,9 @@ def details(
         calls.append(row)
     secrets = transaction.secrets()
     found: Json = {
-        **summary(transaction, context),
+        **_summary(situation, context),
+        "explanation": _explanation(situation, [*awaited], expected)
+        | _explained_steps(situation, transaction, timeline, awaited),
         "calls": calls,
         "timeline": [_attempt(attempt, secrets) for attempt in timeline],
     }
@@ -245,6 +325,7 @@ def state(state: State, version: str, unreadable: Mapping[str, str]) -> Json:
         "node": state.node,
         "version": version,
         "is_paused": state.is_paused,
+        "obstacle": explanations.obstacle(state),
         "executor": {"node": name, "epoch": epoch} if name else None,
         "executors": [*state.executors],
         "unfinished": state.unfinished,

@@ -29,6 +29,9 @@ from quorumlog._protocol.signing import Keys, signature_headers
 _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 """Text that needs no percent-encoding. Most ids match, and matching is cheaper than quoting."""
 
+_ESCAPES: Final = re.compile(r"\\\\|(?:\\u(?!00[0-7])[0-9a-fA-F]{4})+")
+"""In JSON: an escaped backslash, or escaped characters beyond ASCII."""
+
 _DEFAULT_HEADERS: Final = {
     "accept": "Accept: */*\r\n",
     "user-agent": "User-Agent: quorumlog\r\n",
@@ -234,7 +237,14 @@ def reason(status: int, body: str) -> str:
         answer = _parse_json(body)
         if isinstance(answer, dict) and isinstance(answer.get("message"), str):
             return str(answer["message"])
+        body = _ESCAPES.sub(_unescaped, body)
     return f"HTTP {status}: {body}"
+
+
+def _unescaped(escapes: re.Match[str]) -> str:
+    """Return the characters that JSON escapes stand for, if people can read them and they are not ASCII."""
+    text: str = json.loads(f'"{escapes[0]}"')
+    return text if text.isprintable() and not text.isascii() else escapes[0]
 
 
 def judge(status: int, body: str | None, *, is_json_rpc: bool = False) -> Result:

@@ -23,7 +23,7 @@ from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, U
 from coordinator.storage.kv import KV
 from coordinator.storage.unfinished import INDEXES
 from coordinator.storage.workflows import RunState, call_of
-from coordinator.transaction import Status, Transaction
+from coordinator.transaction import ShownStatus, Status, Transaction
 
 AFTER_SLASH: Final = "0"
 """Sorts after the slash that follows a time, and so after all entries with that time."""
@@ -37,7 +37,7 @@ class Query:
 
     gids: tuple[str, ...] = ()
     tag: str = ""
-    status: Status | None = None
+    status: Status | ShownStatus | None = None
     model: str = ""
     service: str = ""
     """Only those that belong to this service. This has no index."""
@@ -59,7 +59,7 @@ class Query:
     scope: Scope = UNBOUND
     """Only those that the caller may reach. This has no index."""
     finished_before_unix_ms: int = 0
-    """Only those that have finished, and before this time. It also applies to `gids`."""
+    """Only those that have finished, and before this time."""
     is_bounded: bool = False
     """Whether a page may be short or empty although more follow."""
 
@@ -93,13 +93,16 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
             return attention
         return unfinished if {*indexes} <= {*INDEXES} else kv
 
-    if query.gids:
-        known = [await records.read(kv, gid) for gid in query.gids]
-        named = [stored.transaction for stored in known if stored is not None]
-        return Page([each for each in named if _is_eligible(each, query)], "")
     until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
         until = min(until, now_unix_ms - query.stuck_s * 1000)
+    if query.gids:
+        known = [await records.read(kv, gid) for gid in query.gids]
+        named = [stored.transaction for stored in known if stored is not None]
+        named = [each for each in named if query.since_unix_ms <= each.created_unix_ms < until]
+        if query.state:
+            named = [each for each in named if await _is_listed(each, unfinished)]
+        return Page([each for each in named if _matches(each, query, attention)], "")
     newest, oldest = keys.age(until) + AFTER_SLASH, keys.age(query.since_unix_ms) + AFTER_SLASH
     if query.newest_first:
         position, end = max(query.cursor, newest), oldest
@@ -130,6 +133,11 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     return Page(found, "")
 
 
+async def _is_listed(transaction: Transaction, unfinished: RangeReader) -> bool:
+    key = keys.status_prefix(transaction.status) + keys.position(transaction)
+    return not transaction.status.is_final and bool(await unfinished.range(key, key + "\0"))
+
+
 async def _read_if_matches(kv: KV, position: str, query: Query, attention: Attention) -> Transaction | None:
     with suppress(Unreadable):
         stored = await records.read(kv, keys.gid_of(position))
@@ -143,7 +151,7 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
 
     `has_models` says whether the index by model is complete.
     """
-    if query.needs_attention:
+    if query.needs_attention or query.status is ShownStatus.NEEDS_ATTENTION:
         yield (keys.ATTENTION,)
     if query.tag:
         yield (keys.tag_prefix(query.tag),)
@@ -151,7 +159,9 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
         yield (keys.tag_prefix(query.function),)
     if query.model and has_models:
         yield (keys.model_prefix(query.model),)
-    if query.status is not None:
+    if isinstance(query.status, ShownStatus):
+        yield [*map(keys.status_prefix, query.status.statuses)]
+    elif query.status is not None:
         yield (keys.status_prefix(query.status),)
     if query.state or (query.stuck_s and query.status is None):
         yield INDEXES
@@ -164,9 +174,11 @@ def _everything(*, has_models: bool) -> Sequence[str]:
 
 def _matches(transaction: Transaction, query: Query, attention: Attention) -> bool:
     """Check the conditions against the transaction itself, since an index entry may be stale."""
+    before = query.finished_before_unix_ms
     return (
-        query.status in (None, transaction.status)
-        and _is_eligible(transaction, query)
+        _has_status(transaction, query.status, attention)
+        and query.scope.reaches(transaction.service)
+        and (not before or (transaction.status.is_final and transaction.finished_unix_ms < before))
         and query.model in ("", transaction.model)
         and query.service in ("", transaction.service)
         and (not query.function or _function_of(transaction) == query.function)
@@ -176,11 +188,10 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
     )
 
 
-def _is_eligible(transaction: Transaction, query: Query) -> bool:
-    """Check the conditions that also apply to a transaction that the query names."""
-    before = query.finished_before_unix_ms
-    has_finished = transaction.status.is_final and transaction.finished_unix_ms < before
-    return query.scope.reaches(transaction.service) and (has_finished or not before)
+def _has_status(transaction: Transaction, status: Status | ShownStatus | None, attention: Attention) -> bool:
+    if isinstance(status, ShownStatus):
+        return transaction.shown_status(needs_attention=bool(attention.why(transaction))) is status
+    return status in (None, transaction.status)
 
 
 def _function_of(transaction: Transaction) -> str:

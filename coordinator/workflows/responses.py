@@ -76,3 +76,5 @@ class Whereabouts(NamedTuple):
     state: RunState = RunState.RUNNING
     host: str = ""
     """That of the worker, if it has told."""
+    is_irreversible: bool = False
+    """Whether it is past its point of no return."""

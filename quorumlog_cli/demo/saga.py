@@ -161,7 +161,7 @@ class Shop:
         await wait_until(is_finished, "the order is finished", TIMEOUT_S)
         self._check(7, 4, "another node has finished the order")
         self._screen.say("This is what `quorumlog tx show order-1` says about it:")
-        self._screen.show_lines(describe(await self._found(), None, self._client.now))
+        self._screen.show_lines(describe(await self._found(), self._client.now))
 
     async def order_too_much(self) -> None:
         self._screen.say("The customer orders five more apples, for ten euros. The wallet has only four.")

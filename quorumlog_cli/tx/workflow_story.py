@@ -107,7 +107,10 @@ def _delivery(sent: Json) -> str:
 
 
 def _link(link: Json) -> str:
-    known = ", ".join(printable(link[name]) for name in ("function", "status") if link[name])
+    facts = [link["function"], link.get("shown_status", link["status"])]
+    if link["status"] == "failed" and link.get("may_be_committed"):
+        facts.append("some work may be committed")
+    known = ", ".join(map(printable, filter(None, facts)))
     return printable(link["gid"]) + (known and f" ({known})")
 
 

@@ -19,7 +19,7 @@ from coordinator.api import Settings
 from coordinator.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Status, Transaction
-from quorumlog._protocol.holds import DIFFERS, OTHER_STEP
+from quorumlog._protocol.holds import OTHER_STEP
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx import top
 from quorumlog_cli.commands.tx.options import (
@@ -30,7 +30,6 @@ from quorumlog_cli.commands.tx.options import (
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.tx.client import AskError, CoordinatorClient
 from quorumlog_cli.tx.participants import participant_rows
-from quorumlog_cli.tx.story import stop_warning
 from tests.cli.helpers import Outcome, assert_one_line, ok
 from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
 from tests.support.coordinator.fake import (
@@ -38,6 +37,7 @@ from tests.support.coordinator.fake import (
     at,
     call,
     cluster_status,
+    explanation,
     participant,
     schedule,
     stuck_saga,
@@ -102,10 +102,11 @@ def run(monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[byte
 STORY = """\
 order-4711 (saga)
 
-  status     submitted: going forward, 1 of 2 steps done
+  status     needs attention: 1 of 2 steps done
   attention  02/action: 6 failures in a row, the last one: timeout
   next       retries 02/action in 48 s (at 03:12:48)
-  who acts   whoever runs 127.0.0.1:8082; once that works, `quorumlog tx retry` skips the backoff
+  who acts   whoever runs http://127.0.0.1:8082
+  to do      Repair http://127.0.0.1:8082. Once it works, a retry skips the backoff.
   begun      03:07:00, 5 min ago
   tags       customer=7
 
@@ -131,11 +132,12 @@ def test_show_tells_the_whole_story(run: Run, fake: FakeCoordinator) -> None:
 WAITING = """\
 order-4712 (saga)
 
-  status     submitted: going forward, 0 of 1 steps done
+  status     needs attention: 0 of 1 steps done
   attention  http://127.0.0.1:8082/ship has been failing for 7 minutes: HTTP 404: no such page
   failing    since 03:05:00, 7 min ago
   next       continues when the participant recovers; its circuit breaker allows a probe in 12 s (at 03:12:12)
-  who acts   whoever runs 127.0.0.1:8082; once that works, `quorumlog tx retry` skips the backoff
+  who acts   whoever runs http://127.0.0.1:8082
+  to do      Repair http://127.0.0.1:8082. Once it works, a retry skips the backoff.
   begun      03:07:00, 5 min ago
 
 STEP       STATE           ATTEMPTS  URL
@@ -145,17 +147,8 @@ Nothing has been called yet.
 """
 
 
-@pytest.mark.parametrize(
-    ("url", "address", "host"),
-    [
-        ("pay:1/shop.Wallet/Pay", "grpc://pay:1", "pay:1"),
-        ("etcd://registry:2379/pay.rpc/shop.Wallet/Pay", "etcd:///pay.rpc", "pay.rpc"),
-        ("discovery:///pay/shop.Wallet/Pay", "discovery:///pay", "pay"),
-    ],
-)
-def test_the_participant_of_a_grpc_method(run: Run, fake: FakeCoordinator, url, address, host) -> None:
-    fake.add(stuck_saga() | {"calls": [call("01", "action", url, attempts=6, failures=6)]})
-    assert f"whoever runs {host};" in ok(run("show", "order-4711", at=fake))
+@pytest.mark.parametrize("address", ["grpc://pay:1", "etcd:///pay.rpc", "discovery:///pay"])
+def test_the_participant_of_a_grpc_method(address) -> None:
     rows = participant_rows(
         [participant(address), participant(f"{address}/shop.Wallet/Pay")], datetime.now(UTC)
     )
@@ -169,37 +162,26 @@ def test_show_says_for_whom_a_transaction_waits(run: Run, fake: FakeCoordinator)
     waiting["attention"] = ""
     shown = ok(run("show", "order-4712", at=fake))
     assert "http://127.0.0.1:8082/ship, which has been failing for 7 min: HTTP 404: no such page\n" in shown
-    assert "nobody yet: the coordinator continues by itself\n" in shown
     waiting["waits_for"] = participant("http://127.0.0.1:8082/ship", waiting=40)
     shown = ok(run("show", "order-4712", at=fake))
     assert "http://127.0.0.1:8082/ship, which is busy, with 40 queued\n" in shown
-    assert "continues when it leaves the queue\n" in shown
-    assert "is busy, with 40 queued\n" in ok(run("list", at=fake))
+    assert "is busy, with 40 queued; " in ok(run("list", at=fake))
 
 
-def test_show_tells_why_a_fallback_is_called(run: Run, fake: FakeCoordinator) -> None:
-    calls = [
-        call("01", "then", "http://127.0.0.1:1/a", attempts=3, status="failed", last_result="timeout"),
-        call("01", "instead", "http://127.0.0.1:1/b", attempts=1, running=True),
-        call("02", "then", "http://127.0.0.1:1/a", attempts=1, status="failed", last_result="refused"),
-    ]
-    fake.add(transaction("t", calls=calls))
-    shown = ok(run("show", "t", at=fake))
-    assert re.search(r"^01/then +given up: timeout +3 ", shown, re.M)
-    assert re.search(r"^02/then +refused +1 ", shown, re.M)
-
-
-def test_show_lists_no_compensation_for_a_step_that_has_none(run: Run, fake: FakeCoordinator) -> None:
-    calls = [
-        call("01", "compensate", "http://127.0.0.1:1/put_back", attempts=1, running=True),
-        call("01", "action", "http://127.0.0.1:1/take", attempts=1, status="succeed"),
-        call("02", "compensate", "", status="succeed"),
-        call("02", "action", "http://127.0.0.1:1/pay", attempts=1, status="failed", last_result="refused"),
-    ]
-    fake.add(transaction("t", status="aborting", calls=calls))
-    shown = ok(run("show", "t", at=fake))
-    assert re.findall(r"^0\d/\w+", shown, re.M) == ["01/compensate", "01/action", "02/action"]
-    assert "being rolled back, 0 of 1 steps done" in shown
+def test_a_member_that_explains_nothing_is_shown_by_its_facts(run: Run, fake: FakeCoordinator) -> None:
+    skipped = [call("01", "compensate", "http://127.0.0.1:1/refund", status="succeed")]
+    over = transaction("over", status="failed", finished=at(9), may_be_committed=True, calls=skipped)
+    fake.add(over, stuck_saga())
+    for each in fake.transactions.values():
+        del each["explanation"]
+    shown = ok(run("show", "over", at=fake))
+    assert "older release" in shown and "some work may be committed" in shown and "01/compensate" in shown
+    assert "done" not in shown and "rolled back" not in shown
+    assert not re.search("next|who acts", ok(run("show", "order-4711", at=fake)))
+    assert_one_line(run("list", "over", "--type", "saga", at=fake), 0, "it ignores the filters")
+    for action in ("retry", "rollback", "stop"):
+        assert "nothing to" not in ok(run(action, "order-4711", "--dry-run", at=fake))
+    assert ok(run("retry", "order-4711", at=fake)) == "order-4711: retried\n"
 
 
 def test_a_node_of_an_old_release_says_so_or_is_passed_over(run: Run, fake: FakeCoordinator) -> None:
@@ -217,122 +199,41 @@ def test_done_says_that_a_worker_has_yet_to_complete_the_step(run: Run, fake: Fa
 
 
 PAUSED = {"is_paused": True}
-NOWHERE = {"service": "shop", "process": "", "locks": [], "blocked_by": [], "blocks": []}
-LEADERLESS = {"executor": None}
-TCC_CALLS = [call("01", "cancel", "http://127.0.0.1:1/c"), call("01", "confirm", "http://127.0.0.1:1/d")]
-COMPENSATING = [
-    call("01", "compensate", "http://127.0.0.1:1/u", attempts=1, running=True),
-    call("01", "action", "http://127.0.0.1:1/a", attempts=1, status="succeed"),
-    call("02", "compensate", "http://127.0.0.1:1/v", attempts=1, status="succeed"),
-    call("02", "action", "http://127.0.0.1:1/b", attempts=1, status="failed", last_result="refused"),
-]
 
 
-@pytest.mark.parametrize(
-    ("fields", "cluster", "says"),
-    [
-        (
-            {"type": "tcc", "status": "prepared", "next_attempt": at(12, 20), "calls": TCC_CALLS},
-            {},
-            ["waits for its initiator to submit or abort, until 03:12:20", "its initiator, the application"],
-        ),
-        (
-            {"status": "aborting", "rollback_reason": "no stock", "calls": COMPENSATING},
-            {},
-            [
-                "rolled back, 1 of 2 steps done",
-                "waits for the answer of 01/compensate",
-                "no stock",
-                "nobody:",
-            ],
-        ),
-        (
-            {"next_attempt": at(11)},
-            PAUSED,
-            ["paused after a restore, until `quorumlog tx resume`", "operator"],
-        ),
-        ({"status": "failed", "finished": at(9), "may_be_committed": True}, {}, ["may be committed: do not"]),
-        ({"status": "failed", "finished": at(9), "may_be_committed": False}, {}, ["it is safe to repeat"]),
-        ({"next_attempt": at(11)}, LEADERLESS, ["no node executes transactions", "operator"]),
-        ({"next_attempt": at(11)}, {}, ["continues now (due for 1 min)"]),
-        (
-            {"status": "failed", "stopped": True, "finished": at(9)},
-            PAUSED,
-            ["an operator stopped it", "nothing: it is over", "03:09:00, 3 min ago, after 2 min"],
-        ),
-        (
-            {
-                "type": "workflow",
-                "runs_in": {"service": "shop", "process": "7-ab"},
-                "calls": COMPENSATING[:2],
-            },
-            {},
-            ["forward, 1 step done", "runs in worker 7-ab of shop", "nobody: the service continues"],
-        ),
-        (
-            {"type": "workflow", "runs_in": {"service": "shop", "process": ""}},
-            {},
-            ["resumes when a worker of shop can run it", "whoever runs the service shop"],
-        ),
-        (
-            {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "operator"}},
-            {},
-            ["waits for `quorumlog tx retry` or `tx rollback`", "an operator", "No step has ended yet."],
-        ),
-        *(
-            ({"type": "workflow", "runs_in": NOWHERE | state, "attention": DIFFERS}, {}, ["tx accept`"])
-            for state in ({"waits_for": "operator"}, {"state": "halted"})
-        ),
-        (
-            {"type": "workflow", "runs_in": {"service": "shop", "process": "", "waits_for": "turn"}},
-            {},
-            ["queued behind the concurrency or rate limit", "nobody: the service continues by itself"],
-        ),
-        (
-            {"type": "workflow", "runs_in": NOWHERE | {"waits_for": "wait", "locks": ["x"], "blocks": ["b"]}},
-            {},
-            ["suspended until its timer", "holds lock  x\n", "blocks      b\n", "nobody: the service"],
-        ),
-        (
-            {
-                "type": "workflow",
-                "runs_in": NOWHERE | {"waits_for": "lock", "locks": ["x", "y"], "blocked_by": ["a", "b"]},
-            },
-            {},
-            ["wants lock  x, y\n", "waits for a lock, behind a, b"],
-        ),
-        (
-            {"type": "workflow", "status": "prepared", "next_attempt": at(13)},
-            {},
-            ["runs in its service, which is called back in 1 min", "nobody: the service continues"],
-        ),
-        ({"status": "failed", "finished": at(9)}, {}, ["failed, and rolled back"]),
-        ({"status": "succeed", "finished": at(9)}, {}, ["succeeded"]),
-    ],
-)
-def test_show_says_what_happens_next_and_who_acts(
-    run: Run, fake: FakeCoordinator, fields: dict, cluster: dict, says: list[str]
-) -> None:
-    fake.status = cluster_status(**cluster)
-    fake.add(transaction("t", **fields))
+def test_show_lists_locks_and_what_may_be_committed(run: Run, fake: FakeCoordinator) -> None:
+    runs_in = {"locks": ["x", "y"], "blocked_by": ["a"], "blocks": ["b"]}
+    fake.add(transaction("t", runs_in=runs_in, explanation=explanation(committed="perhaps")))
     shown = ok(run("show", "t", at=fake))
-    for part in says:
-        assert part in shown, shown
+    assert all(part in shown for part in ("wants lock  x, y\n", "blocks      b\n", "committed   perhaps\n"))
+
+
+def test_a_reason_for_attention_is_shown_in_full(run: Run, fake: FakeCoordinator) -> None:
+    reason = "it is long. " * 200 + "Run `quorumlog tx release t`"
+    fake.add(transaction("t", attention=reason))
+    assert reason in ok(run("show", "t", at=fake)) and reason in ok(run("list", at=fake))
 
 
 def test_list_has_a_line_for_each_and_says_how_to_get_the_next_page(run: Run, fake: FakeCoordinator) -> None:
     fake.add(
         stuck_saga(),
-        transaction("b", type="tcc", status="prepared", next_attempt=at(12, 20)),
-        transaction("c", status="failed", finished=at(8), rollback_reason="no stock"),
+        transaction("b", type="tcc", explanation=explanation(failure="01/confirm: timeout, 2 in a row")),
+        transaction(
+            "c",
+            status="failed",
+            finished=at(8),
+            rollback_reason="no stock",
+            may_be_committed=True,
+            explanation=explanation("rolled back"),
+        ),
     )
     assert ok(run("list", at=fake)) == (
-        "ID          TYPE  STATUS     BEGUN      NEXT\n"
-        "order-4711  saga  submitted  5 min ago  "
-        "NEEDS ATTENTION: 02/action: 6 failures in a row, the last one: timeout\n"
-        "b           tcc   prepared   5 min ago  "
-        "waits for its initiator to submit or abort, until 03:12:20\n"
-        "c           saga  failed     5 min ago  ended 4 min ago: no stock\n"
+        "ID          TYPE  STATUS           BEGUN      NEXT\n"
+        "order-4711  saga  needs attention  5 min ago  "
+        "02/action: 6 failures in a row, the last one: timeout\n"
+        "b           tcc   running          5 min ago  01/confirm: timeout, 2 in a row; continues now\n"
+        "c           saga  rolled back      5 min ago  "
+        "ended 4 min ago: no stock; some work may be committed\n"
     )
     assert ok(run("list", "b", "c", "-o", "simple", at=fake)).count("\n") == 2
     assert ok(run("list", "--attention", "-o", "simple", at=fake)).startswith("order-4711, saga, ")
@@ -342,16 +243,15 @@ def test_list_has_a_line_for_each_and_says_how_to_get_the_next_page(run: Run, fa
     assert_one_line(run("list", at=fake), 0, "there are more: continue with --cursor p2")
     run("list", "--cursor", "p2", "--limit", "7", at=fake)
     assert ("GET", "/v1/transactions?limit=7&cursor=p2") in fake.requests
-    fake.status = cluster_status(**PAUSED)
-    assert "until `quorumlog tx resume`" in run("list", at=fake).text
 
 
-def test_list_explains_succeed_and_accepts_both_spellings(run: Run, fake: FakeCoordinator) -> None:
-    fake.add(transaction("a", status="succeed", finished=at(8)), stuck_saga())
-    for spelling in ("succeed", "succeeded"):
-        _, row = ok(run("list", "--status", spelling, at=fake)).splitlines()
-        assert row.split()[:3] == ["a", "saga", "succeed"]
-    assert "succeeded" in ok(run("list", "--help"))
+@pytest.mark.parametrize("spelling", ["failed", "rolled back", "rolled-back"])
+def test_list_accepts_both_vocabularies(run: Run, fake: FakeCoordinator, spelling: str) -> None:
+    over = transaction("a", status="failed", finished=at(8), explanation=explanation("rolled back"))
+    fake.add(over, stuck_saga())
+    assert [row[:3] for row in cells(ok(run("list", "--status", spelling, at=fake)))] == [
+        ["a", "saga", "rolled back"]
+    ]
 
 
 def test_list_sends_its_filters(run: Run, fake: FakeCoordinator) -> None:
@@ -470,7 +370,9 @@ def test_timeline(run: Run, fake: FakeCoordinator) -> None:
 
 
 def test_retry_does_what_it_can(run: Run, fake: FakeCoordinator) -> None:
-    fake.add(transaction("a"), transaction("b", next_attempt=at(12, 5)))
+    fake.add(
+        transaction("a"), transaction("b", explanation=explanation(next="continues", next_time=at(12, 5)))
+    )
     outcome = run("retry", "a", "nobody", "b", at=fake)
     assert_one_line(outcome, 1, "there is no transaction nobody")
     assert outcome.text == "a: continues now\nb: continues in 5 s (at 03:12:05)\n"
@@ -583,7 +485,7 @@ class Terminal:
 
 
 STOP_WARNING = """\
-order-4711 will end as failed. Nothing more is called, and nothing compensated.
+order-4711 will be stopped. Nothing more is called, and nothing compensated.
 This stays as it is, and somebody has to clean it up by hand:
   01/action  done                  http://127.0.0.1:8081/pay
   02/action  called, perhaps done  http://127.0.0.1:8082/ship
@@ -621,11 +523,12 @@ def test_stop_in_a_script(run: Run, fake: FakeCoordinator) -> None:
     assert fake.requests == [("POST", "/v1/transactions/order-4711/stop")]
 
 
+UNDELIVERED = explanation(no_rollback="it cannot be rolled back: it must be delivered")
 ROLLBACK_WARNING = """\
-order-4711 will be rolled back, and will end as failed.
+order-4711 will be rolled back.
 These compensations are called:
-  01/compensate  http://127.0.0.1:8081/refund
   02/compensate  http://127.0.0.1:8082/return
+  01/compensate  http://127.0.0.1:8081/refund
 """
 
 
@@ -634,10 +537,10 @@ def test_rollback_says_what_it_calls(run: Run, fake: FakeCoordinator) -> None:
     assert ok(run("rollback", "order-4711", "--dry-run", at=fake)) == ROLLBACK_WARNING
     assert fake.transactions["order-4711"]["status"] == "submitted"
     done = ok(run("rollback", "order-4711", "--yes", "--reason", "no more & ever", at=fake))
-    assert done == "order-4711: aborting: being rolled back, 0 of 2 steps done\n"
+    assert done == "order-4711: being rolled back\n"
     assert fake.requests[-1][1] == "/v1/transactions/order-4711/rollback?reason=no+more+%26+ever"
     assert_one_line(run("rollback", "order-4711", "--dry-run", at=fake), 0, "it is being rolled back already")
-    fake.add(transaction("m", type="msg", irreversible="it must be delivered"))
+    fake.add(transaction("m", type="msg", explanation=UNDELIVERED))
     assert_one_line(run("rollback", "m", at=fake), 1, "m: it cannot be rolled back: it must be delivered")
 
 
@@ -650,7 +553,7 @@ def cells(table: str) -> list[list[str]]:
 def many(fake: FakeCoordinator) -> FakeCoordinator:
     """Has four sagas and a message that need attention, and two transactions that do not."""
     urgent = [transaction(f"s{number}", attention="02/action") for number in (1, 2, 3, 4)]
-    message = transaction("m", type="msg", attention="01/action", irreversible="it must be delivered")
+    message = transaction("m", type="msg", attention="01/action", explanation=UNDELIVERED)
     fake.add(*urgent, message, transaction("fine"), transaction("over", status="failed", finished=at(8)))
     return fake
 
@@ -663,7 +566,7 @@ def test_a_filter_first_shows_how_many_it_concerns(
     run: Run, many: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cells(ok(run("rollback", "--attention", "--dry-run", at=many))) == [
-        ["4", "s1, s2, s3, ...", "saga: ends as failed, and every step that was called is compensated"],
+        ["4", "s1, s2, s3, ...", "saga: rolled back: every step that was called is compensated"],
         ["1", "m", "nothing: it cannot be rolled back: it must be delivered"],
     ]
     found = ok(run("rollback", "--attention", "--dry-run", "-o", "json", at=many)).splitlines()
@@ -719,13 +622,6 @@ def test_a_filter_gives_up_if_no_node_can_serve(run: Run, fake: FakeCoordinator)
     assert outcome.status == 3
     assert "no node can serve: 83 more were left alone" in outcome.stderr
     assert len(changed(fake)) < 50
-
-
-def test_what_a_stop_leaves_behind() -> None:
-    tcc = transaction("t", type="tcc", status="prepared", calls=TCC_CALLS)
-    assert "  01/confirm  reserved  http://127.0.0.1:1/d" in list(stop_warning(tcc))
-    rolled_back = transaction("s", status="aborting", calls=COMPENSATING[2:])
-    assert "nothing to clean up" in list(stop_warning(rolled_back))[-1]
 
 
 def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -794,7 +690,7 @@ def test_top_without_a_terminal_is_one_frame(run: Run, fake: FakeCoordinator) ->
     for part in (
         "12 unfinished, 1 of them in need of attention\n",
         "0.0 new per second (of the last 1: ",
-        "!! nothing: the coordinator is paused after a restore",
+        "!! the coordinator is paused",
         "\nUNFINISHED AFTER 10 S, the oldest first\n",
         "\nhttp://127.0.0.1:8082  /ship  0 of 1   40       "
         "has been failing for 7 min: HTTP 404: no such page; next probe in ",
@@ -923,12 +819,12 @@ async def test_the_real_api_answers_what_is_expected_here(run: Run) -> None:
             (["list", "--status", "submitted", "--stuck", "1s", "--since", "1d"], "a/b"),
             (["show", "a/b"], "01/action  not called yet  0         http://a.example/do"),
             (["timeline", "a/b"], ""),
-            (["retry", "a/b"], "a/b: continues"),
+            (["retry", "a/b"], "a/b: calls 01/action"),
             (["rollback", "--status", "submitted", "--dry-run"], "a/b will be rolled back"),
-            (["rollback", "a/b", "--yes"], "a/b: aborting"),
+            (["rollback", "a/b", "--yes"], "a/b: being rolled back"),
             (["top"], "executors: n2"),
             (["export", "a/b"], '"gid":"a/b"'),
-            (["stop", "a/b", "--yes"], "a/b: failed"),
+            (["stop", "a/b", "--yes"], "a/b: stopped"),
         ):
             assert part in ok(await asyncio.to_thread(run, *arguments, at=str(server.make_url("/"))))
         await pause(coordinator)

@@ -3,7 +3,7 @@
 import { dryRun, submit } from "./api.js";
 import { input, labelled, question, select } from "./dialog.js";
 import { $, make } from "./dom.js";
-import { COMPENSATIONS, isOver, relevantCalls, stepName } from "./explain.js";
+import { isOver, nextEvent } from "./explain.js";
 import { act, notify } from "./notice.js";
 import { completeForm, failingSteps, rerunForm, sendForm } from "./workflow-actions.js";
 
@@ -16,7 +16,7 @@ export function showActions(transaction, story) {
   $("complete").hidden = !failing.length;
   $("complete").onclick = () => act(() => actOnWorkflow(story, completeForm(failing), "is completing the step"));
   $("send").hidden = !goesForward;
-  $("send").onclick = () => act(() => actOnWorkflow(story, sendForm(story), "has got it"));
+  $("send").onclick = () => act(() => actOnWorkflow(story, sendForm(story)));
   $("rerun").hidden = !(goesForward && story.steps.length);
   $("rerun").onclick = () => act(() => actOnWorkflow(story, rerunForm(story), "is going back to the step"));
   $("repair").hidden = Boolean(story) || !waitingCalls(transaction).length;
@@ -40,7 +40,7 @@ async function intervene({ gid }, name, { title, text, yes }) {
 }
 
 /** Ask for the fields of a form and a reason. Before a rerun, show what it undoes. */
-async function actOnWorkflow({ gid }, form, outcome) {
+async function actOnWorkflow({ gid }, form, outcome = "") {
   const reason = input("reason", { required: "" });
   const text = [...form.text, labelled("Reason", reason)];
   await question({ title: `${form.title}: ${gid}`, text, yes: form.yes, isDangerous: false });
@@ -49,14 +49,14 @@ async function actOnWorkflow({ gid }, form, outcome) {
     const { effects } = await dryRun(gid, request);
     await question({ title: `Run ${gid} again?`, text: effects.map((each) => make("p", {}, each)), yes: "Undo and run again" });
   }
-  return [`${gid} ${outcome}.`, await change(gid, request, reason.value)];
+  return [form.outcome?.() ?? `${gid} ${outcome}.`, await change(gid, request, reason.value)];
 }
 
 async function retry(transaction) {
   const { gid } = transaction;
   const meaning = "Failed calls are retried now, without waiting for their backoff.";
   const answer = await intervene(transaction, "retry", { title: `Retry ${gid}?`, text: [make("p", {}, meaning)], yes: "Retry now" });
-  return [`${gid} is being retried.`, answer];
+  return [`${gid}: ${nextEvent(answer)}.`, answer];
 }
 
 const REPAIRS = {
@@ -66,13 +66,10 @@ const REPAIRS = {
 };
 
 /** Return the calls that have failed, and are waiting for their next attempt. */
-function waitingCalls(transaction) {
-  const isOpen = (call) => call.status === "prepared" && call.attempts && !call.running;
-  return isOver(transaction) ? [] : relevantCalls(transaction).filter(isOpen);
-}
+const waitingCalls = ({ explanation }) => explanation.steps.filter((step) => step.can_repair);
 
 async function repair(transaction) {
-  const step = select("step", waitingCalls(transaction).map((call) => [stepName(call), `${stepName(call)}: ${call.url}`]));
+  const step = select("step", waitingCalls(transaction).map(({ name, url }) => [name, `${name}: ${url}`]));
   const how = select("how", Object.entries(REPAIRS));
   const url = input("url", { spellcheck: "false" });
   const reason = input("reason", { required: "" });
@@ -85,41 +82,34 @@ async function repair(transaction) {
   return [`${step.value}: ${REPAIRS[how.value]}.`, answer];
 }
 
-/** Return the compensations of the steps that may have taken effect. */
-function compensations({ type, calls }) {
-  const begun = calls.filter((call) => !COMPENSATIONS.includes(call.op) && (call.attempts || call.status === "succeed"));
-  const branches = new Set(begun.map((call) => call.branch));
-  return calls.filter((call) => COMPENSATIONS.includes(call.op) && (["tcc", "xa"].includes(type) || branches.has(call.branch)));
-}
-
 function listOfSteps(lines, story) {
   const list = make("ul", {}, ...lines.map((line) => make("li", {}, line)));
   return story?.isPartial ? [list, make("p", {}, "This list has only the steps that the page shows.")] : [list];
 }
 
 async function rollBack(transaction, story) {
-  const { gid, irreversible } = transaction;
-  if (irreversible) throw new Error(`${gid} cannot be rolled back: ${irreversible}`);
+  const { gid, explanation } = transaction;
+  if (explanation.no_rollback) throw new Error(`${gid}: ${explanation.no_rollback}`);
   const none = "none, this step has no compensation";
   const calls = story
     ? story.steps.filter((step) => step.undo && !step.undone && step.state !== "refused").map((step) => `${step.id}: ${step.undo}`)
-    : compensations(transaction).map((call) => `${stepName(call)}: ${call.url || none}`);
-  let meaning = "It is rolled back now, and ends as failed. ";
+    : explanation.compensations.map(({ name, url }) => `${name}: ${url || none}`);
+  let meaning = "It is rolled back now. ";
   if (story) meaning += "Its worker runs the compensations in reverse order, also that of a step that is under way.";
   else meaning += calls.length ? "These compensations are called:" : "There is nothing to compensate.";
   const text = [make("p", {}, meaning), ...listOfSteps(story ? calls.toReversed() : calls, story)];
   const answer = await intervene(transaction, "rollback", { title: `Roll back ${gid}?`, text, yes: "Roll back" });
-  return [`${gid} is being rolled back.`, answer];
+  return [`${gid} is ${isOver(answer) ? answer.explanation.status : "being rolled back"}.`, answer];
 }
 
 async function stop(transaction, story) {
   const { gid } = transaction;
   const meaning =
-    "It ends as failed. Nothing more is called, and nothing is compensated: " +
+    "It is stopped for good. Nothing more is called, and nothing is compensated: " +
     "what was done stays as it is, and somebody has to clean it up by hand.";
   const done = story
     ? story.steps.filter((step) => step.state === "done" && step.name).map((step) => `${step.id} was done: ${step.name}`)
-    : relevantCalls(transaction).filter((call) => call.status === "succeed").map((call) => `${stepName(call)} was done: ${call.url}`);
+    : transaction.explanation.left_standing.map(({ name, state, url }) => `${name} was ${state}: ${url}`);
   const text = [make("p", {}, meaning), ...listOfSteps(done, story)];
   const answer = await intervene(transaction, "stop", { title: `Stop ${gid} permanently?`, text, yes: "Force stop" });
   return [`${gid} was stopped.`, answer];

@@ -6,7 +6,7 @@ import { setNow } from "./time.js";
 
 const ANSWER_MS_MAX = 15_000;
 
-let token = "";
+let token = sessionStorage.getItem("token") ?? ""; // outlasts a reload, but not the tab
 let tokenAsked = null;
 
 /** The node has not answered, so the outcome of a change is unknown. */
@@ -85,4 +85,5 @@ async function askToken(why) {
   const text = [make("p", {}, why), labelled("Token", field)];
   await question({ title: "Token", text, yes: "Continue", isDangerous: false, focus: field });
   token = field.value.trim();
+  sessionStorage.setItem("token", token);
 }

@@ -6,6 +6,7 @@
 import { dryRun, get, submit } from "./api.js";
 import { input, labelled, question, select } from "./dialog.js";
 import { counted, make } from "./dom.js";
+import { isOver } from "./explain.js";
 import { notify, undisturbed } from "./notice.js";
 import { completeForm, rerunForm, sendForm } from "./workflow-actions.js";
 
@@ -13,6 +14,8 @@ const TRANSACTIONS_MAX = 10_000; // more take longer than one should keep a tab 
 const CONCURRENT_REQUESTS = 4; // a browser has six connections to a host, and the alerts need one
 const GROUPS_SHOWN = 5;
 const UNFINISHED = ["prepared", "submitted", "aborting"];
+const FINISHED = ["succeeded", "rolled back", "stopped", "succeed", "failed"];
+const IDS_SHOWN = 10;
 const REFUSALS = [400, 404, 409]; // these statuses concern one transaction, any other would hit the rest too
 
 /** Return the form of an action that has neither fields nor a dry run. */
@@ -23,8 +26,8 @@ const FORMS = {
   "Send an event or a message": sendForm,
   "Complete a failing step": completeForm,
   "Run again from a step": rerunForm,
-  "Roll back": plain("rollback", "Roll back", "What was done is compensated, and it ends as failed."),
-  "Force stop": plain("stop", "Force stop", "It ends as failed, and nothing is compensated."),
+  "Roll back": plain("rollback", "Roll back", "What was done is compensated."),
+  "Force stop": plain("stop", "Force stop", "It is stopped for good, and nothing is compensated."),
 };
 
 /** Ask for an action, and apply it to what matches `filter`. Return what `act` needs. */
@@ -53,11 +56,10 @@ export async function actOnAll(filter) {
 
 /** Return what an action without a dry run would do to each transaction, in the form of `forEach`. */
 function predict(found, { name }, effect) {
-  function resultOf({ status, irreversible }) {
-    const why = status === "aborting" ? "it is being rolled back already" : irreversible && `it cannot be rolled back: ${irreversible}`;
+  function resultOf(why) {
     return name === "rollback" && why ? { text: `not changed: ${why}.`, error: new Error(why) } : { text: effect };
   }
-  return new Map([...found].map(([gid, transaction]) => [gid, resultOf(transaction)]));
+  return new Map([...found].map(([gid, why]) => [gid, resultOf(why)]));
 }
 
 /** Return the result of a dry run for each workflow. Throws an error that is not a refusal. */
@@ -85,15 +87,16 @@ async function askAction(filter) {
   return [form, reason.value];
 }
 
-/** Return the `status` and `irreversible` of each transaction, by id. */
+/** Return the ids of the transactions, each with why it cannot be rolled back; "" if it can. */
 async function findUnfinished(filter) {
   const found = new Map();
-  for (const status of UNFINISHED.filter((each) => each === (filter.get("status") ?? each))) {
+  const statuses = filter.has("status") ? [filter.get("status")] : UNFINISHED;
+  for (const status of statuses.filter((each) => !FINISHED.includes(each))) {
     let cursor = "";
     do {
       const query = new URLSearchParams({ ...Object.fromEntries(filter), status, limit: 1000, cursor });
       const page = await get(`/v1/transactions?${query}`);
-      for (const { gid, irreversible } of page.transactions) found.set(gid, { status, irreversible });
+      for (const { gid, explanation } of page.transactions.filter((each) => !isOver(each))) found.set(gid, explanation.no_rollback);
       if (found.size > TRANSACTIONS_MAX) {
         throw new Error(`More than ${TRANSACTIONS_MAX.toLocaleString()} match: narrow the filter, or use quorumlog tx`);
       }
@@ -128,11 +131,12 @@ async function forEach(gids, verb, send) {
   return results;
 }
 
-/** Return a line for each of the most frequent results, with their number and an example. */
+/** Return a line for each of the most frequent results, with their first ids. */
 function summarize(results) {
   const groups = [...Map.groupBy(results.keys(), (gid) => results.get(gid).text)].sort((a, b) => b[1].length - a[1].length);
   const lines = groups.slice(0, GROUPS_SHOWN).map(([text, gids]) => {
-    return `${gids.length > 1 ? `${gids.length.toLocaleString()}, such as ` : ""}${gids[0]}: ${text}`;
+    const more = gids.length > IDS_SHOWN ? ` and ${(gids.length - IDS_SHOWN).toLocaleString()} more` : "";
+    return `${gids.slice(0, IDS_SHOWN).join(", ")}${more}: ${text}`;
   });
   const others = groups.slice(GROUPS_SHOWN).reduce((sum, [, gids]) => sum + gids.length, 0);
   return others ? [...lines, `${others.toLocaleString()} more, with other results.`] : lines;

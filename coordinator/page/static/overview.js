@@ -3,7 +3,7 @@
 import { get, search } from "./api.js";
 import { actOnAll } from "./bulk.js";
 import { $, badge, code, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
-import { attentionReason, holdUp, nextEvent, statusBadge } from "./explain.js";
+import { attentionReason, commitWarning, holdUp, isOver, nextEvent, statusBadge } from "./explain.js";
 import { act } from "./notice.js";
 import { showParticipants } from "./participants.js";
 import { reload } from "./refresh.js";
@@ -42,7 +42,7 @@ export const overview = {
     fillList("attention", [...unserved, ...items], "Nothing needs attention.");
     fill("function-names", ...[...new Set(functions.map((load) => load.function))].map((value) => make("option", { value })));
     const filter = filterOf(parameters);
-    fillList("found", found.transactions.map(transactionItem), filter.size ? "No transaction matches." : introduction());
+    fillList("found", found.transactions.map(transactionItem), filter.size ? noMatch(filter) : introduction());
     $("more").hidden = !found.next_cursor || limit >= PAGE_MAX;
     $("act-on-all").hidden = !filter.size || !found.transactions.length; // nobody means all transactions
     $("act-on-all").onclick = () => act(() => actOnAll(filter));
@@ -51,8 +51,14 @@ export const overview = {
   },
   enter(parameters) {
     for (const field of filterFields()) field.value = parameters.get(field.name) ?? "";
+    if (filterOf(parameters).size) $("found-title").scrollIntoView();
   },
 };
+
+function noMatch(filter) {
+  const hasText = ["id", "tag", "service", "function"].some((name) => filter.has(name));
+  return `No transaction matches.${hasText ? " Ids, tags and names must match exactly." : ""}`;
+}
 
 /** Return what a cluster without transactions shows. Its user may have come here to look for keys. */
 function introduction() {
@@ -75,23 +81,26 @@ function unservedItem({ service, function: name, running, waiting, queued, halte
 }
 
 function transactionItem(transaction) {
-  const { gid, type, created, attention, rollback_reason: reason } = transaction;
-  const next = [holdUp(transaction) || nextEvent(transaction), reason].filter(Boolean).join(": ");
+  const { gid, type, created, finished, attention, rollback_reason: reason, explanation } = transaction;
+  const next = isOver(transaction) ? `ended ${ago(finished)}` : holdUp(transaction) || nextEvent(transaction);
+  const warning = explanation.failure || commitWarning(transaction);
+  const remark = minor(warning && urgent(`${warning}; `), reason ? `${next}: ${reason}` : next);
   return make(
     "li",
     {},
     link({ tx: gid }, gid),
-    statusBadge(transaction),
+    statusBadge(explanation.status),
     make("span", {}, (type === "workflow" && transaction.tags[0]) || type), // a workflow's first tag is its function
     minor(`begun ${ago(created)}`),
-    attention ? urgent(attentionReason(transaction)) : minor(next),
+    attention ? urgent(attentionReason(transaction)) : remark,
   );
 }
 
 $("filters").addEventListener("submit", (event) => {
   event.preventDefault();
   limit = PAGE;
-  location.hash = new URLSearchParams([...new FormData(event.target)].filter(([, value]) => value));
+  const given = [...new FormData(event.target)].map(([name, value]) => [name, name === "id" ? value.trim() : value]); // no id has blanks
+  location.hash = new URLSearchParams(given.filter(([, value]) => value));
 });
 $("more").addEventListener("click", () => {
   limit = Math.min(2 * limit, PAGE_MAX);

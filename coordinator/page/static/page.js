@@ -27,6 +27,7 @@ const CLUSTER_ANSWER_MS_MAX = 5000; // a node that is frozen keeps its connectio
 
 const known = { cluster: null, status: null, silentSince: null, clusterError: "", viewError: "" };
 let shownHash = null;
+let overviewPlace = null; // where the reader has left the overview: its hash, and how far it was scrolled
 
 function selected() {
   const parameters = new URLSearchParams(location.hash.slice(1));
@@ -71,6 +72,7 @@ const refreshView = repeating(VIEW_REFRESH_MS, {
   },
   show([hash, view, parameters, data, status]) {
     Object.assign(known, { status, viewError: "" });
+    if (view !== overview && !$(overview.id).hidden) overviewPlace = [shownHash, scrollY];
     view.show(data, status, parameters);
     if (hash !== shownHash) enter(view, parameters);
     shownHash = hash;
@@ -78,7 +80,7 @@ const refreshView = repeating(VIEW_REFRESH_MS, {
   },
   fail(error) {
     known.viewError = messageOf(error);
-    if (location.hash !== shownHash && !(error instanceof NoAnswer)) {
+    if (location.hash !== shownHash && (selected()[0] === transactionView || !(error instanceof NoAnswer))) {
       // The previous view would pass for the one that was asked for.
       for (const view of VIEWS) $(view.id).hidden = true;
       shownHash = null;
@@ -93,6 +95,9 @@ function enter(view, parameters) {
   for (const each of $("tabs").children) each.ariaCurrent = each.dataset.view === tab.id ? "page" : null;
   notify("");
   view.enter?.(parameters);
+  if (view !== overview) return;
+  if (overviewPlace?.[0] === location.hash) scrollTo(0, overviewPlace[1]);
+  overviewPlace = null;
 }
 
 function refresh() {
@@ -100,6 +105,7 @@ function refresh() {
   refreshView();
 }
 
+history.scrollRestoration = "manual"; // the browser would scroll before the view is there
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 addEventListener("hashchange", refresh);
 onReload(refreshView);

@@ -2,7 +2,7 @@
 
 import { get, pathOf } from "./api.js";
 import { $, badge, code, counted, disclosure, fill, fillFacts, fillTable, joined, link, make, minor, urgent } from "./dom.js";
-import { statusBadge } from "./explain.js";
+import { commitWarning, statusBadge } from "./explain.js";
 import { clock, duration, until } from "./time.js";
 
 const STEPS_PAGE = 100;
@@ -80,8 +80,10 @@ function withoutBrackets(text) {
   return text.match(/^\[\[(.*)\], ?\{\}\]$/s)?.[1].replace(/^$/, "none") ?? text;
 }
 
-function relative({ gid, function: name, status }) {
-  return make("div", {}, link({ tx: gid }, gid), name ? minor(` ${name} `) : "", status ? statusBadge({ status }) : "");
+function relative(other) {
+  const { gid, function: name, shown_status: status } = other;
+  const facts = status ? [statusBadge(status), " ", urgent(commitWarning(other))] : [];
+  return make("div", {}, link({ tx: gid }, gid), name ? minor(` ${name} `) : "", ...facts);
 }
 
 function delivery({ type, name, sent, value: text }) {

@@ -1,7 +1,7 @@
 // The attempts of a transaction as a chart: a lane for each step, a bar for each attempt.
 
 import { fill, make } from "./dom.js";
-import { isOver, relevantCalls, stepName } from "./explain.js";
+import { stepName } from "./explain.js";
 import { clock, duration, now, until } from "./time.js";
 
 // How an attempt ended: its sign, and the class of its colour.
@@ -34,21 +34,21 @@ function makeMarks(transaction) {
   const flag = (time, text) => {
     marks.push({ lane: "", start: time - 1, end: time - 1, kind: "flag", text, title: text });
   };
-  let epoch = null;
+  let node = null;
   for (const entry of timeline) {
     const start = Date.parse(entry.started);
     if (!entry.branch) {
       flag(start, `operator: ${entry.op}`);
       continue;
     }
-    if (epoch !== null && epoch !== entry.epoch) flag(start, `${entry.node} took over`);
-    epoch = entry.epoch;
+    if (node !== null && node !== entry.node) flag(start, `${entry.node} took over`);
+    node = entry.node;
     const [text, kind] = RESULTS[entry.result] ?? RESULTS.lost;
     const end = start + Math.max(entry.duration_ms, 1);
     const title = `${clock(entry.started)}, ${duration(entry.duration_ms)}: ${entry.result}`;
     marks.push({ lane: stepName(entry), start, end, kind, text, title });
   }
-  for (const call of isOver(transaction) ? [] : calls.filter((each) => each.next_attempt)) {
+  for (const call of calls.filter((each) => each.next_attempt)) {
     const start = Math.max(Date.parse(call.next_attempt), now);
     const title = `next attempt ${until(call.next_attempt)}`;
     marks.push({ lane: stepName(call), start, end: start + 1, kind: "next", text: "↻", title });
@@ -74,7 +74,7 @@ function makeScale(marks) {
 export function showLanes(transaction) {
   const marks = makeMarks(transaction);
   const { positions, width } = makeScale(marks);
-  const lanes = new Map(relevantCalls(transaction).map((call) => [stepName(call), []]));
+  const lanes = new Map(transaction.explanation.steps.map(({ name }) => [name, []]));
   for (const mark of marks) {
     const bar = make("span", { class: `bar ${mark.kind}`, title: mark.title }, mark.text);
     bar.style.left = `${positions.get(mark.start)}px`;

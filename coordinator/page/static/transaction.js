@@ -33,20 +33,23 @@ export const transactionView = {
 };
 
 function showSummary(transaction, story) {
-  const { attention, rollback_reason: reason, type, created, finished, tags, runs_in: runsIn } = transaction;
+  const { attention, rollback_reason: reason, type, created, finished, tags, runs_in: runsIn, explanation } = transaction;
   const { locks = [], blocked_by: ahead = [], blocks = [] } = runsIn ?? {};
   const holdUp = attention.includes(transaction.waits_for?.address) ? "" : explain.holdUp(transaction);
   const waits = story && describeWaits(story);
   const tagLinks = tags.filter((tag) => tag !== story?.function).map((tag) => link({ tag }, tag));
-  const hasNext = !explain.isOver(transaction) && (!waits || runsIn?.process);
+  const isOver = explain.isOver(transaction);
   fillFacts("summary", [
-    ["Status", [explain.statusBadge(transaction), ` ${explain.statusMeaning(transaction)}`]],
+    ["Status", [explain.statusBadge(explanation.status), ` ${explanation.progress}`]],
     ["Attention", attention && urgent(explain.attentionReason(transaction))],
+    ["Failure", !attention && explanation.failure && urgent(explanation.failure)],
+    ["Committed", explanation.committed && (transaction.may_be_committed ? urgent(explanation.committed) : explanation.committed)],
     ["Waits for", waits || holdUp.replace("waits for ", "")],
     [ahead.length ? "Wants lock" : "Holds lock", locks.join(", ")],
     ["Blocks", blocks.length && joined(blocks.map((tx) => link({ tx }, tx)))],
-    ["What to do", attention && explain.whatToDo(transaction, story)],
-    [runsIn?.process ? "Now" : "Next", hasNext && explain.nextEvent(transaction)],
+    [runsIn?.process ? "Now" : "Next", !isOver && explain.nextEvent(transaction)],
+    ["Who acts", !isOver && explanation.who_acts],
+    ["What to do", explanation.what_to_do],
     ["Reason", reason],
     ["Type", !story && type],
     ["Begun", `${clock(created)}, ${ago(created)}`],
@@ -65,8 +68,8 @@ function showInterventions({ timeline }) {
 
 function showCalls(transaction) {
   showLanes(transaction);
-  const stepCells = (call) => [explain.stepName(call), explain.stepState(call, transaction), `${call.attempts}`, call.url];
-  fillTable("steps", ["Step", "State", "Attempts", "URL"], explain.relevantCalls(transaction).map(stepCells));
+  const stepCells = ({ name, state, attempts, url }) => [name, state, `${attempts}`, url];
+  fillTable("steps", ["Step", "State", "Attempts", "URL"], transaction.explanation.steps.map(stepCells));
   const attempts = transaction.timeline.filter((entry) => entry.branch).map(attemptCells);
   fillTable("attempts", ["Time", "Step", "Result", "Took", "Node", "Detail"], attempts, "No call has ended yet.");
 }

@@ -1,8 +1,9 @@
 // The actions that only workflows have, for one of them (actions.js) or for many (bulk.js).
 //
 // Each is a function that returns a form: its `title`, its `text` with the fields, its `yes` button, and
-// `request()`, which returns the API's `name`, the `query` and the `body` for what was entered. For one
-// workflow it offers its steps; for many, it asks for the name of a step.
+// `request()`, which returns the API's `name`, the `query` and the `body` for what was entered. It may
+// have an `outcome()`, which says what was done to one workflow. For one workflow it offers its steps; for many, it
+// asks for the name of a step.
 
 import { input, jsonField, labelled, select } from "./dialog.js";
 import { make } from "./dom.js";
@@ -33,6 +34,11 @@ export function sendForm(story) {
       query: { [kind.value]: name.value, ...(kind.value === "message" && id()) },
       body: value.value,
     }),
+    outcome() {
+      const isAwaited = story.waits.some((wait) => wait.type === kind.value && wait.name === name.value);
+      const sent = `The ${kind.value} ${name.value} was sent to ${story.gid}`;
+      return isAwaited ? `${sent}.` : `${sent}, which was not waiting for one of that name. It is kept in case it does.`;
+    },
   };
 }
 

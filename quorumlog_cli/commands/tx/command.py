@@ -44,8 +44,9 @@ Select transactions by id, or with filters.
 _LIST_HELP = f"""\
 List transactions, newest first.
 
-The STATUS column uses DTM's names, as the JSON does. So a transaction that has succeeded has the status
-`succeed`. --status accepts both `succeed` and `succeeded`.
+A transaction is running, being rolled back or needs attention, until it has succeeded, is rolled back or is
+stopped. The field `status` of the JSON has DTM's words instead: prepared, submitted, aborting, succeed and
+failed. --status accepts both kinds.
 
 {_FILTER_HELP}"""
 
@@ -123,7 +124,7 @@ examples:
 """
 
 _STOP_HELP = f"""\
-End transactions as failed, without rolling them back. The coordinator makes no further call for them:
+Stop transactions for good, without rolling them back. The coordinator makes no further call for them:
 completed steps are not compensated, TCC reservations are not cancelled, and prepared XA branches keep their
 locks (`tx orphans` finds them). A call that is already in flight may still take effect. You have to clean up
 by hand; for a single ID, --dry-run lists what is left behind.
@@ -147,8 +148,8 @@ does not ask for confirmation. It is idempotent, and the timeline records who ra
 
 _SKIP_HELP = f"""\
 Let a transaction continue without a call that keeps failing, because the call is not needed. The coordinator
-stops retrying it. Skipping an action also skips its compensation: `tx show` lists both as done, and a later
-rollback does not compensate this step.
+stops retrying it. Skipping an action also skips its compensation: `tx show` lists both as skipped, and a
+later rollback does not compensate this step.
 
 An attempt that timed out may have taken effect, so check at the participant first. If the work was done, use
 `tx done`. The check-back of a message (00/msg), which asks whether its sender has committed, cannot be
@@ -212,7 +213,7 @@ do. If it is interrupted, run it again. The space is free once the store's histo
 _PURGE_EXAMPLES = """\
 examples:
   quorumlog tx purge --service load-test --dry-run
-  quorumlog tx purge --status succeed --until 2h --yes
+  quorumlog tx purge --status succeeded --until 2h --yes
 """
 
 _EXPORT_HELP = f"""\
@@ -366,7 +367,7 @@ def _add_interventions(commands: Any) -> None:
     for name, summary, description, examples in (
         ("retry", "retry failed calls now", _RETRY_HELP, _RETRY_EXAMPLES),
         ("rollback", "roll back, and compensate what was done", _ROLLBACK_HELP, _ROLLBACK_EXAMPLES),
-        ("stop", "end as failed, without compensation", _STOP_HELP, _STOP_EXAMPLES),
+        ("stop", "stop for good, without compensation", _STOP_HELP, _STOP_EXAMPLES),
     ):
         parser = _command(commands, name, run_intervention, summary, description, examples)
         add_filters(parser)
@@ -467,20 +468,23 @@ def run_list(args: argparse.Namespace) -> Exit:
         if output.is_json:
             output.json(page)
             return Exit.OK
-        is_over = all(map(story.is_over, page["transactions"]))
-        rows = story.list_rows(page["transactions"], None if is_over else client.status(), client.now)
+        rows = story.list_rows(page["transactions"], client.now)
         if output.is_table:
             for line in columns([story.LIST_HEADER, *rows]) if rows else ["No transaction matches."]:
                 output.line(line)
         else:
             for row in rows:
                 output.line(", ".join(row))
+        output.flush()
+        has_both = 0 < len(args.gids) < len(filters(args))
+        if any("explanation" not in transaction for transaction in page["transactions"]):
+            ignored = ". With ids, it ignores the filters" if has_both else ""
+            complain("quorumlog tx list", story.UNEXPLAINED + ignored)
         missing = set(args.gids) - {transaction["gid"] for transaction in page["transactions"]}
         if missing and not page["next_cursor"]:
-            output.flush()
-            complain("quorumlog tx list", f"not found: {', '.join(sorted(missing))}")
+            why = "not found, or not matched by the filters" if has_both else "not found"
+            complain("quorumlog tx list", f"{why}: {', '.join(sorted(missing))}")
         if page["next_cursor"]:
-            output.flush()
             complain(
                 "quorumlog tx list",
                 f"there are more: continue with --cursor {page['next_cursor']}",
@@ -501,8 +505,7 @@ def run_show(args: argparse.Namespace) -> Exit:
         if output.is_json:
             output.json(transaction)
             return Exit.OK
-        cluster = None if story.is_over(transaction) else client.status()
-        for line in story.describe(transaction, cluster, client.now, is_one_step=bool(args.step)):
+        for line in story.describe(transaction, client.now, is_one_step=bool(args.step)):
             output.line(line)
         return Exit.OK
 
@@ -588,7 +591,7 @@ def run_repair(args: argparse.Namespace) -> Exit:
         elif now.get("runs_in"):  # its worker has yet to carry the request out
             output.line(f"{args.gid}: being completed")
         else:
-            output.line(f"{args.gid}: {story.next_event(now, client.now)}")
+            output.line(f"{args.gid}: {story.next_event(now, client.now) or story.shown_status(now)}")
         return Exit.OK
 
     return _run(args, action)

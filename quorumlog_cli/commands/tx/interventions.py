@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.printable import printable
-from quorumlog_cli.commands.tx.options import filters
+from quorumlog_cli.commands.tx.options import FINAL_STATUSES, filters
 from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed, tell
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import columns, short
@@ -104,9 +104,11 @@ class Intervening:
     def _search(self, query: dict[str, str]) -> list[Json]:
         """Return the matching transactions that can be changed."""
         wanted = query.get("status")
+        if wanted in FINAL_STATUSES:
+            return []
         found: dict[str, Json] = {}
         with Progress() as progress:
-            for status in self._what.statuses if wanted is None else {wanted}.intersection(_UNFINISHED):
+            for status in self._what.statuses if wanted is None else [wanted]:
                 cursor, is_last = "", False
                 while not is_last:
                     page = {**query, "status": status, "limit": str(_PAGE), "cursor": cursor}
@@ -132,9 +134,7 @@ class Intervening:
             return "there is no such transaction"
         if status not in self._what.statuses:
             return "it is being rolled back already" if status == "aborting" else "it has ended already"
-        if self._what is ROLLBACK and transaction["irreversible"]:
-            return f"it cannot be rolled back: {transaction['irreversible']}"
-        return ""
+        return printable(transaction["no_rollback"]) if self._what is ROLLBACK else ""
 
     def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
         """Say what would happen: step by step for a single transaction, in groups for several."""
@@ -183,7 +183,9 @@ class Intervening:
 
     def _describe(self, now: Json) -> str:
         """Say what has become of a transaction."""
-        return story.next_event(now, self._client.now) if self._what is RETRY else story.describe_state(now)
+        if self._what is RETRY:
+            return story.next_event(now, self._client.now) or self._what.result
+        return story.describe_state(now)
 
     @staticmethod
     def _without_id(error: AskError, gid: str) -> str:
@@ -256,7 +258,9 @@ def concurrently(
 
 
 def _summary(transaction: Json) -> Json:
-    return {name: transaction.get(name, "") for name in _FIELDS}
+    explanation = transaction.get("explanation", {})
+    no_rollback = explanation.get("no_rollback", transaction["irreversible"])
+    return {name: transaction.get(name, "") for name in _FIELDS} | {"no_rollback": no_rollback}
 
 
 class _Groups:

@@ -22,8 +22,11 @@ TOKEN_VARIABLE: Final = "QUORUMLOG_COORDINATOR_TOKEN"  # noqa: S105 - the name o
 _TOKEN_CHARACTERS_MAX: Final = 4096
 _TOKEN_FILE_BYTES_MAX: Final = 4 * _TOKEN_CHARACTERS_MAX
 """The size of such a file in UTF-16, with line ends."""
-_FINAL_STATUSES: Final = ("succeed", "failed")
-_STATUSES: Final = ("prepared", "submitted", "aborting", *_FINAL_STATUSES)
+FINAL_STATUSES: Final = ("succeeded", "rolled back", "stopped", "succeed", "failed")
+_STATUSES: Final = (
+    *("running", "being rolled back", "needs attention", "prepared", "submitted", "aborting"),
+    *FINAL_STATUSES,
+)
 STATES: Final = ("running", "waiting", "queued", "halted")
 
 
@@ -85,8 +88,14 @@ def add_filters(
         "A transaction must match all filters. TIME is a time (2026-01-31, 2026-01-31T03:00,\n"
         "2026-01-31T03:00:00Z) or an age (30m, 2h, 7d).",
     )
-    statuses = _FINAL_STATUSES if only_finished else _STATUSES
-    group.add_argument("--status", type=_status, choices=statuses, help="only those with this status")
+    unfinished = "" if only_finished else "running, being-rolled-back, needs-attention, "
+    group.add_argument(
+        "--status",
+        metavar="STATUS",
+        type=_status,
+        choices=FINAL_STATUSES if only_finished else _STATUSES,
+        help=f"only those with this status: {unfinished}succeeded, rolled-back, stopped, or one of DTM's",
+    )
     group.add_argument(
         "--type", type=word, choices=("saga", "tcc", "xa", "msg", "workflow"), help="only those of this type"
     )
@@ -124,8 +133,7 @@ def filter_text(text: str) -> str:
 
 
 def _status(text: str) -> str:
-    status = word(text)
-    return "succeed" if status == "succeeded" else status  # DTM's spelling is easily mistyped
+    return word(text).replace("-", " ")  # a hyphen needs no quotes in a shell
 
 
 def _span_s(text: str) -> int:

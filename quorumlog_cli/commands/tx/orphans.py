@@ -11,7 +11,7 @@ from quorumlog.databases.prepared import InDoubt, list_prepared
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.console.format import duration, short
 from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json, UnknownTransaction
-from quorumlog_cli.tx.story import Row, is_over
+from quorumlog_cli.tx.story import Row, is_over, shown_status
 
 HEADER: Final = ("PREPARED", "AGE", "DATABASE", "WHY", "LOCKS")
 
@@ -56,7 +56,7 @@ def _reason(name: str, client: CoordinatorClient) -> str:
         return f"the coordinator does not know {gid}"
     if not is_over(transaction):
         return ""
-    return f"{gid} was stopped" if transaction["stopped"] else f"{gid} is over: {transaction['status']}"
+    return f"{gid} was stopped" if transaction["stopped"] else f"{gid} is over: {shown_status(transaction)}"
 
 
 def rows(orphans: list[Json]) -> list[Row]:

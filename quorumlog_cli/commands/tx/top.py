@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
@@ -14,7 +15,7 @@ from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.screen import whole_screen
 from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
 from quorumlog_cli.tx.participants import PARTICIPANTS_HEADER, participant_rows
-from quorumlog_cli.tx.story import LIST_HEADER, list_rows, obstacle
+from quorumlog_cli.tx.story import LIST_HEADER, list_rows, shown_status
 
 _ROWS_MAX: Final = 10
 """Rows of each table. Those that have waited longest come first."""
@@ -56,8 +57,8 @@ def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
     yield f"{clock(now, now)}  node {printable(status['node'])} at {address}, executors: {executors}"
     yield f"{status['unfinished']} unfinished, {status['attention']} of them in need of attention"
     yield _rate(seen["newest"], now)
-    if obstacle(status):
-        yield f"!! {obstacle(status)}"
+    if obstacle := status.get("obstacle", "the coordinator is paused" if status["is_paused"] else ""):
+        yield f"!! {printable(obstacle)}"
     shown = {transaction["gid"] for transaction in seen["attention"]}
     slow = [transaction for transaction in seen["slow"] if transaction["gid"] not in shown]
     for title, transactions in (
@@ -67,7 +68,7 @@ def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
         if transactions:
             yield ""
             yield f"{title.upper()}, the oldest first"
-            yield from columns([LIST_HEADER, *list_rows(transactions, status, now)])
+            yield from columns([LIST_HEADER, *list_rows(transactions, now)])
     if status["participants"]:
         yield ""
         rows = list(participant_rows(status["participants"], now))
@@ -77,11 +78,12 @@ def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
 
 
 def _rate(newest: list[Json], now: datetime) -> str:
-    """Say how many transactions begin per second, and how the last ones ended."""
+    """Say how many transactions begin per second, and what has become of the last ones."""
     ages_s = [(now - parse_time(transaction["created"])).total_seconds() for transaction in newest]
-    recent = [each["status"] for each, age_s in zip(newest, ages_s, strict=True) if age_s < _RATE_WINDOW_S]
+    recent = [each for each, age_s in zip(newest, ages_s, strict=True) if age_s < _RATE_WINDOW_S]
     if not recent:
         return "none begun in the last minute"
     window_s = _RATE_WINDOW_S if len(recent) < 100 else max(ages_s[-1] - ages_s[0], 0.001)
-    ended = f"{recent.count('succeed')} succeeded, {recent.count('failed')} failed"
+    counts = Counter(map(shown_status, recent))
+    ended = ", ".join(f"{count} {status}" for status, count in counts.most_common())
     return f"{len(recent) / window_s:.1f} new per second (of the last {len(recent)}: {ended})"

@@ -6,7 +6,7 @@ import asyncio
 import json
 from dataclasses import replace
 from io import BytesIO
-from unittest.mock import AsyncMock
+from unittest.mock import ANY, AsyncMock
 from urllib.parse import quote
 
 import aiohttp
@@ -36,6 +36,7 @@ def saga():
 
 
 SUMMARY = {
+    "explanation": ANY,
     "gid": "s",
     "type": "saga",
     "status": "submitted",
@@ -155,7 +156,7 @@ async def test_filters_as_people_type_them(get, queries) -> None:
     ("params", "said"),
     [
         ("tags=a", "there is no parameter 'tags' here"),
-        ("status=done", "status must be one of prepared, submitted, aborting, succeed, failed"),
+        ("status=done", "status must be one of running, being rolled back, "),
         ("type=none", "type must be one of saga, tcc, xa, msg, workflow"),
         ("status=%20", "status must be one of"),
         ("since=yesterday", "since must be a time like"),
@@ -226,6 +227,7 @@ async def test_status_and_resume(get, api, saga, coordinator) -> None:
         "node": "n1",
         "version": "1.2.3",
         "is_paused": True,
+        "obstacle": "the coordinator is paused after a restore, until `quorumlog tx resume`",
         "executor": {"node": "n2", "epoch": 7},
         "executors": ["n2", "n1"],
         "unfinished": 1,
@@ -235,7 +237,7 @@ async def test_status_and_resume(get, api, saga, coordinator) -> None:
     }
     assert await get("status") == state
     async with api.post("/v1/resume") as answer:
-        assert await answer.json() == {**state, "is_paused": False}
+        assert await answer.json() == {**state, "is_paused": False, "obstacle": ""}
 
 
 # --- export -------------------------------------------------------------------------------------------------

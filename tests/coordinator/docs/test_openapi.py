@@ -46,6 +46,8 @@ async def test_it_has_every_field() -> None:
         coordinator.waits_for = lambda _: FAILING
         coordinator.whereabouts = lambda _: Whereabouts("shop", "p1")
         details = views.details(FULL, [attempt], coordinator, with_payloads=True)
+        explanation = details["explanation"]
+        explanation["compensations"] = explanation["left_standing"] = explanation["steps"]
         state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})
     for schema, value in (("Transaction", details), ("Status", state)):
         fields = described(API["components"]["schemas"][schema])

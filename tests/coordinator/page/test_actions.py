@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.browser import Browser
-from tests.support.coordinator.fake import FakeCoordinator, story, transaction
+from tests.support.coordinator.fake import ABORTING, FakeCoordinator, explanation, story, transaction
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +80,10 @@ async def test_a_check_of_many_says_why_it_has_failed(browser: Browser, fake: Fa
 async def test_a_rollback_of_many_counts_only_what_it_can_roll_back(
     browser: Browser, fake: FakeCoordinator
 ) -> None:
-    fake.add(transaction("sent", irreversible="it has committed"), transaction("back", status="aborting"))
+    sent = transaction(
+        "sent", explanation=explanation(no_rollback="it cannot be rolled back: it has committed")
+    )
+    fake.add(sent, transaction("back", status="aborting", explanation=ABORTING))
     await act_on_all(browser, fake, "Roll back")
     await browser.wait_for_text("Roll back: 1 transaction?", "#question")
     await browser.wait_for_text("sent: not changed: it cannot be rolled back: it has committed.", "#question")
@@ -124,14 +127,32 @@ async def test_actions_do_not_depend_on_the_page_of_steps(browser: Browser, fake
     await browser.wait_for_text("None of 200 · Last steps", "#story-pages")
 
 
-async def test_the_advice_fits_the_state(browser: Browser, fake: FakeCoordinator) -> None:
-    for state in "halted", "queued", "running":
-        runs_in = RUNNING | {"process": "7-ab" * (state == "running"), "state": state}
-        fake.add(transaction(state, type="workflow", attention=f"it is {state}", runs_in=runs_in))
-        await browser.open(f"{fake.url}/#tx={state}")
-        await browser.wait_for_text(f"it is {state}", "#summary")
-        summary = await browser.run("document.getElementById('summary').innerText")
-        assert "complete the step" not in summary and ("Deploy a fix" in summary) == (state == "halted")
+async def test_a_misspelt_event_is_not_said_to_be_received(browser: Browser, fake: FakeCoordinator) -> None:
+    fake.stories["w"]["waits"] = [{"type": "event", "name": "approval", "behind": []}]
+    await browser.open(f"{fake.url}/#tx=w")
+    await browser.click("#send")
+    await confirm(browser, name="aproval", value="true")
+    await browser.wait_for_text("was not waiting for one of that name", "#notice")
+
+
+async def test_the_list_keeps_its_place(browser: Browser, fake: FakeCoordinator) -> None:
+    fake.add(*(transaction(f"t{number}") for number in range(60)))
+    await browser.look(width=1280, height=400)
+    await browser.open(f"{fake.url}/#stuck=10s")
+    await browser.wait("scrollY > 0")  # to the results
+    await browser.run("scrollTo(0, 900); document.querySelector('#found li:last-child a').click()")
+    await browser.wait_for_text("t59", "#gid")
+    await browser.run("history.back()")
+    await browser.wait("scrollY === 900 && !document.getElementById('overview').hidden")
+
+
+async def test_a_dead_member_leaves_no_buttons_of_another_transaction(browser: Browser) -> None:
+    with FakeCoordinator() as fake:
+        fake.add(transaction("a"))
+        await browser.open(f"{fake.url}/#tx=a")
+        await browser.wait("document.getElementById('stop').checkVisibility()")
+    await browser.run("location.hash = 'tx=b'")
+    await browser.wait("!document.getElementById('stop').checkVisibility()")
 
 
 async def test_control_characters_are_escaped(browser: Browser, fake: FakeCoordinator) -> None:

@@ -30,7 +30,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
 
         await browser.click("#complete")
         await confirm(browser, "bought by hand", result='{"carrier": "Swiss Post"}')
-        await browser.wait_for_text("succeed", "#summary")
+        await browser.wait_for_text("succeeded", "#summary")
         await browser.wait_for_text("Swiss Post", "#values")
         await browser.wait_for_text("by 127.0.0.1: bought by hand", "#interventions")
 
@@ -44,7 +44,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await browser.wait_for_text("wrong warehouse", "#interventions")
         await browser.click("#send")
         await confirm(browser, "approved by phone", name="approval", value="true")
-        await browser.wait_for_text("succeed", "#summary")
+        await browser.wait_for_text("succeeded", "#summary")
 
         await browser.click("#tabs [data-view=workers]")
         await browser.wait_for_text("web-1", "#live")

@@ -25,7 +25,7 @@ async def shown(world: World, query: str = "") -> str:
     told = await story(world, query)
     transaction = await get(world, "/v1/transactions/1") | {"story": told}
     now = datetime.fromisoformat(transaction["created"]).astimezone()
-    return "\n".join(describe(transaction, None, now, is_one_step="step" in query))
+    return "\n".join(describe(transaction, now, is_one_step="step" in query))
 
 
 def rows(told: dict, *fields: str) -> list[tuple]:
@@ -238,7 +238,8 @@ async def test_locks_slots_and_children(world: World) -> None:
         await pack.send("a", "packed")
         await order.result("1")
     told = await story(world)
-    assert told["children"] == [{"gid": "a", "function": "pack", "status": "succeed"}]
+    shown_as = {"shown_status": "succeeded", "may_be_committed": True}
+    assert told["children"] == [{"gid": "a", "function": "pack", "status": "succeed", **shown_as}]
     assert rows(told, "child") == [("01", "done", "a")]
     assert (await story(world, gid="a"))["parent"]["gid"] == "1"
 
@@ -392,7 +393,7 @@ async def test_a_halted_workflow_is_not_said_to_go_forward(world: World) -> None
         with pytest.raises(KeyError):
             await flow.run("1")
         text = await shown(world)
-        assert "submitted: halted, 0 steps done" in text and "resumes when a fix is deployed" in text
+        assert "needs attention: halted, 0 steps done" in text and "resumes when a fix is deployed" in text
 
 
 @pytest.mark.parametrize(

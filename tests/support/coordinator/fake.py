@@ -87,11 +87,34 @@ def participant(address: str, **fields: Any) -> dict[str, Any]:
     return made | fields
 
 
+def step(name: str, state: str, attempts: int, url: str, *, can_repair: bool = False) -> dict[str, Any]:
+    return {"name": name, "state": state, "attempts": attempts, "url": url, "can_repair": can_repair}
+
+
+def explanation(status: str = "running", **fields: Any) -> dict[str, Any]:
+    texts = ("progress", "failure", "what_to_do", "committed", "no_rollback")
+    lists = {name: [] for name in ("steps", "compensations", "left_standing")}
+    made = {"status": status, "next": "continues now", "next_time": None, "who_acts": "nobody"}
+    return dict.fromkeys(texts, "") | lists | made | fields
+
+
+REPAIR = {
+    "who_acts": "whoever runs http://127.0.0.1:8082",
+    "what_to_do": "Repair http://127.0.0.1:8082. Once it works, a retry skips the backoff.",
+}
+ABORTING = explanation(
+    "being rolled back",
+    no_rollback="it is being rolled back already",
+    left_standing=[step("01/action", "done", 1, "http://127.0.0.1:8081/pay")],
+)
+
+
 def transaction(gid: str, **fields: Any) -> dict[str, Any]:
     made = {
         "gid": gid,
         "type": "saga",
         "status": "submitted",
+        "explanation": explanation(),
         "attention": "",
         "waits_for": None,
         "tags": [],
@@ -116,6 +139,14 @@ def waiting_saga(gid: str = "order-4712") -> dict[str, Any]:
         gid,
         attention=f"{url} has been failing for 7 minutes: HTTP 404: no such page",
         waits_for=participant(url, **FAILING),
+        explanation=explanation(
+            "needs attention",
+            progress="0 of 1 steps done",
+            next="continues when the participant recovers; its circuit breaker allows a probe",
+            next_time=at(12, 12),
+            steps=[step("01/action", "not called yet", 0, url)],
+            **REPAIR,
+        ),
         next_attempt=at(7),
         calls=[call("01", "compensate", "http://127.0.0.1:8082/return"), call("01", "action", url)],
     )
@@ -124,8 +155,22 @@ def waiting_saga(gid: str = "order-4712") -> dict[str, Any]:
 def stuck_saga(gid: str = "order-4711") -> dict[str, Any]:
     """Return a saga whose second step fails, with two executors in its timeline."""
     bank, shop = "http://127.0.0.1:8081", "http://127.0.0.1:8082"
+    paid = step("01/action", "done", 1, f"{bank}/pay")
     return transaction(
         gid,
+        explanation=explanation(
+            "needs attention",
+            progress="1 of 2 steps done",
+            next="retries 02/action",
+            next_time=at(12, 48),
+            steps=[paid, step("02/action", "timeout, 6 in a row", 6, f"{shop}/ship", can_repair=True)],
+            compensations=[
+                step("02/compensate", "not called yet", 0, f"{shop}/return"),
+                step("01/compensate", "not called yet", 0, f"{bank}/refund"),
+            ],
+            left_standing=[paid, step("02/action", "called, perhaps done", 6, f"{shop}/ship")],
+            **REPAIR,
+        ),
         attention="02/action: 6 failures in a row, the last one: timeout",
         tags=["customer=7"],
         attempts=7,
@@ -318,7 +363,8 @@ class FakeCoordinator:
             {name: value for name, value in each.items() if name not in ("calls", "timeline")}
             for each in self.transactions.values()
             if ("id" not in wanted or each["gid"] in wanted.getall("id"))
-            and wanted.get("status", each["status"]) == each["status"]
+            and wanted.get("status", each["status"])
+            in (each["status"], each.get("explanation", each)["status"])
             and wanted.get("type", each["type"]) == each["type"]
             and ("tag" not in wanted or wanted["tag"] in each["tags"])
             and ("attention" not in wanted or each["attention"])
@@ -339,11 +385,12 @@ class FakeCoordinator:
             return _json({"gid": gid, "effects": ["It would work."]})
         await self._may_change.wait()
         if gid in self.transactions and request.match_info["change"] == "rollback":
-            self.transactions[gid] |= {"status": "aborting", "attention": ""}
+            self.transactions[gid] |= {"status": "aborting", "attention": "", "explanation": ABORTING}
         if gid in self.transactions and request.match_info["change"] == "stop":
             self.transactions[gid] |= {
                 "status": "failed",
                 "stopped": True,
+                "explanation": explanation("stopped", progress="an operator stopped it"),
                 "attention": "",
                 "next_attempt": None,
                 "finished": at(12),

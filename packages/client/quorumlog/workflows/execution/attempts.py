@@ -127,7 +127,8 @@ class Attempts:
         self.stop()
 
     def retry_now(self) -> None:
-        self._failures = 0
+        """End the backoff. A step that needed attention needs it again after one more failure."""
+        self._failures = min(self._failures, self.execution.attempts_max - 1)
         if self._backoff is not None:
             self._backoff.set()
 

@@ -1,0 +1,318 @@
+"""Explains a transaction to people: its status, what comes next, who has to act, and what to do.
+
+This is the only place that decides these. The web page and `quorumlog tx` present the result, which is the
+`Explanation` of the OpenAPI file.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from copy import copy
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from coordinator.api.step_states import SKIPPED, SKIPPED_OR_DONE, Step
+from coordinator.causes import failing_step
+from coordinator.coordinator import why_irreversible
+from coordinator.models import MODELS
+from coordinator.models.workflow import NEVER
+from coordinator.participants import Participant
+from coordinator.participants.routes import address_of
+from coordinator.runtime import State
+from coordinator.storage.workflows import RunState
+from coordinator.transaction import CallKey, CallStatus, Result, Status, Transaction
+from coordinator.workflows import Whereabouts
+from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, WENT_ON
+from quorumlog._protocol.redaction import redact_url
+from quorumlog._protocol.refusals import Refusal
+
+_FOLLOW_UPS: Final = ("then", "instead")
+_NAMED_MAX: Final = 5
+"""The most calls that a sentence names."""
+_THEN_RETRY: Final = "Once it works, a retry skips the backoff."
+_ROLLED_BACK: Final = {
+    "tcc": "every reservation was cancelled",
+    "xa": "every database has rolled back",
+    "msg": "its initiator decided against it, and nothing was sent",
+}
+
+
+class Next(NamedTuple):
+    """What happens next. The time, if there is one, completes the sentence."""
+
+    text: str
+    unix_ms: int = 0
+
+
+class Advice(NamedTuple):
+    who_acts: str
+    what_to_do: str = ""
+    """Empty if there is nothing to do, or if the reason for attention says it."""
+
+
+class Situation(NamedTuple):
+    """A transaction, and what the coordinator knows about it beyond its state."""
+
+    transaction: Transaction
+    attention: str
+    participant: Participant | None
+    """The one for which it waits."""
+    where: Whereabouts | None
+    obstacle: str
+    now: int
+    """The time of the coordinator's clock."""
+    to_unix_ms: Callable[[int], int]
+
+    def unix_ms(self, at: int) -> int:
+        return self.to_unix_ms(at) if at < NEVER else 0
+
+    def has_reason(self, *reasons: str) -> bool:
+        """A reason that a worker has reported may follow one of the coordinator's own."""
+        return any(reason in self.attention for reason in reasons)
+
+
+def obstacle(state: State) -> str:
+    """Say what blocks all transactions; "" if nothing does."""
+    if state.is_paused:
+        return "the coordinator is paused after a restore, until `quorumlog tx resume`"
+    if not state.executor[0] and state.unfinished:
+        return "no node executes transactions now; one takes over when the cluster has a leader"
+    return ""
+
+
+# --- what has happened --------------------------------------------------------------------------------------
+
+
+def progress(situation: Situation, steps: Sequence[Step]) -> str:
+    """Say how far a transaction has got. `steps` are the relevant ones."""
+    transaction, states = situation.transaction, Counter(step.state for step in steps)
+    if transaction.is_stopped:
+        return "an operator stopped it, and its completed steps were not compensated"
+    omitted = [
+        f"{states[state]} call{'s were' if states[state] > 1 else ' was'} {state}"
+        for state in (SKIPPED, SKIPPED_OR_DONE)
+        if states[state]
+    ]
+    if not transaction.status.is_final:
+        return "; ".join([_progress_so_far(situation, steps), *omitted])
+    is_clean = transaction.status is Status.FAILED and not transaction.may_be_committed
+    return "; ".join(omitted) or (_ROLLED_BACK.get(transaction.model, "") if is_clean else "")
+
+
+def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
+    transaction, where = situation.transaction, situation.where
+    goes_back = transaction.status is Status.ABORTING
+    own = [step for step in steps if step.goes_back == goes_back and step.state != SKIPPED]
+    own = [step for step in own if step.key.op not in (*_FOLLOW_UPS, "msg")]
+    done = sum(step.call.status is CallStatus.SUCCEED for step in own)
+    if goes_back:
+        undone = f"{done} of {len(own)} steps undone"
+        return f"being rolled back, {undone}" if situation.attention else undone
+    if transaction.model == "workflow":  # its number of steps is not known in advance
+        state = f"{where.state}, " if where and where.state is not RunState.RUNNING else ""
+        return f"{state}{done} step{'s' if done != 1 else ''} done"
+    if transaction.status is Status.PREPARED:
+        return "begun, and not decided yet"
+    if transaction.is_decided:
+        return "decided, and follow-up calls are in progress"
+    return f"{done} of {len(own)} steps done"
+
+
+def committed(transaction: Transaction) -> str:
+    """Say what a rollback or a stop leaves; "" if there is neither."""
+    if transaction.status not in (Status.ABORTING, Status.FAILED):
+        return ""
+    if transaction.may_be_committed:
+        return "some work may be committed: do not repeat it under a new id"
+    return "nothing: it is safe to repeat the work under a new id"
+
+
+def failing_call(transaction: Transaction, calls: Sequence[CallKey]) -> CallKey | None:
+    """Return the one of `calls` that has failed most often in a row; None if none is failing."""
+    failing = [key for key in calls if transaction.call(key).failures]
+    return max(failing, key=lambda key: transaction.call(key).failures, default=None)
+
+
+def why_no_rollback(situation: Situation) -> str:
+    """Say why an operator's rollback would change nothing; "" if it would."""
+    transaction, where = situation.transaction, situation.where
+    if transaction.status.is_final:
+        return "it has ended already"
+    if transaction.status is Status.ABORTING:
+        return "it is being rolled back already"
+    why = "it is past its point of no return" if where and where.is_irreversible else ""
+    why = why or why_irreversible(transaction)
+    return why and f"it cannot be rolled back: {why}"
+
+
+# --- what comes next ----------------------------------------------------------------------------------------
+
+
+def awaited_calls(transaction: Transaction, at: int) -> Sequence[CallKey]:
+    """Return the calls for which a transaction waits at this time, unless one is answered before."""
+    if transaction.status.is_final:
+        return ()
+    return MODELS[transaction.model].next_calls(_advanced(transaction, at), at)
+
+
+def next_attempts(situation: Situation, awaited: Sequence[CallKey]) -> dict[CallKey, int]:
+    """Return when each awaited call is made, unless it is in flight, or a timeout comes first."""
+    transaction, timeout = situation.transaction, _timeout(situation)
+    calls = {key: transaction.call(key) for key in awaited}
+    return {
+        key: call.retry_at for key, call in calls.items() if not call.is_running and call.retry_at < timeout
+    }
+
+
+def _advanced(transaction: Transaction, at: int) -> Transaction:
+    """Return a copy as the executor would see it. What is stored may be older than a timeout."""
+    later = replace(transaction, calls={key: copy(call) for key, call in transaction.calls.items()})
+    MODELS[later.model].advance(later, at)
+    return later
+
+
+def _timeout(situation: Situation) -> int:
+    """Return when the passing of time will roll a transaction back; NEVER if it will not."""
+    transaction = situation.transaction
+    deadline = MODELS[transaction.model].deadline(transaction, situation.now)
+    if deadline is None or deadline <= situation.now or transaction.status is Status.ABORTING:
+        return NEVER
+    is_rolled_back = _advanced(transaction, deadline).status in (Status.ABORTING, Status.FAILED)
+    return deadline if is_rolled_back else NEVER
+
+
+def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
+    transaction, participant = situation.transaction, situation.participant
+    if transaction.status.is_final:
+        return Next("nothing: it is over")
+    if situation.obstacle:
+        return Next(f"nothing: {situation.obstacle}")
+    if situation.where:
+        return Next(_next_of_workflow(situation, situation.where))
+    if Refusal.parse(situation.attention).is_id_reused:
+        return Next("waits for an operator")
+    if running := [str(key) for key in transaction.running() if not transaction.call(key).is_write_ahead]:
+        more = f" and {len(running) - _NAMED_MAX} more" if len(running) > _NAMED_MAX else ""
+        return Next(f"waits for the answer of {', '.join(running[:_NAMED_MAX])}{more}")
+    if not awaited:
+        return _next_without_call(situation)
+    attempts = next_attempts(situation, awaited)
+    if not attempts and (timeout := situation.unix_ms(_timeout(situation))):
+        return Next("times out, and is rolled back", timeout)
+    if participant and not any(at > situation.now for at in attempts.values()):
+        if not participant.paused_until_unix_ms:
+            return Next("continues when it leaves the queue")
+        text = "continues when the participant recovers; its circuit breaker allows a probe"
+        return Next(text, participant.paused_until_unix_ms)
+    first = min(attempts or awaited, key=lambda key: transaction.call(key).retry_at)
+    call = transaction.call(first)
+    verb = "retries" if call.last_result else "calls"
+    return Next(f"{verb} {first}", situation.unix_ms(call.retry_at or situation.now))
+
+
+def _next_without_call(situation: Situation) -> Next:
+    transaction = situation.transaction
+    deadline = situation.unix_ms(MODELS[transaction.model].deadline(transaction, situation.now) or 0)
+    if transaction.model == "workflow":  # it uses a DTM client, since ours would have whereabouts
+        return Next("runs in its service" + (", which is called back" if deadline else ""), deadline)
+    if transaction.status is Status.PREPARED:
+        otherwise = "asks it" if transaction.model == "msg" else "times out"
+        return Next(f"waits for its initiator to submit or abort, and {otherwise}", deadline)
+    if transaction.model == "msg" and deadline:
+        return Next("is sent after its delay,", deadline)
+    return Next("continues", situation.unix_ms(situation.now))
+
+
+def _next_of_workflow(situation: Situation, where: Whereabouts) -> str:
+    if situation.has_reason(*REASONS_AFTER_RESTORE):
+        return "held after a restore, until an operator decides"
+    command = "accept" if situation.has_reason(DIFFERS) else "retry"
+    match where.waits_for:
+        case "operator":
+            other = "stop" if why_no_rollback(situation) else "rollback"
+            return f"waits for `quorumlog tx {command}` or `tx {other}`"
+        case "turn":
+            return "queued behind the concurrency or rate limit of its function"
+        case "lock":
+            return f"waits for a lock, behind {', '.join(where.blocked_by)}"
+        case "wait":
+            return "suspended until its timer, event, message or child wakes it"
+    if where.state is RunState.HALTED:
+        return f"resumes when a fix is deployed, or after `quorumlog tx {command}`"
+    if not where.process:
+        return f"resumes when a worker of {where.service} can run it"
+    return f"runs in worker {where.process} of {where.service}" + (where.host and f", on {where.host}")
+
+
+# --- who has to act -----------------------------------------------------------------------------------------
+
+
+def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> Advice:
+    """`expected` is the event or message for which a workflow waits, such as "event approval"; or ""."""
+    transaction, participant = situation.transaction, situation.participant
+    if transaction.status.is_final:
+        return Advice("nobody")
+    if situation.obstacle:
+        return Advice("an operator of the cluster")
+    if situation.where:
+        return _advice_on_workflow(situation, situation.where, expected)
+    failing = failing_call(transaction, awaited)
+    if situation.attention:
+        return _advice_on_calls(situation, failing or next(iter(awaited), None))
+    if transaction.model == "workflow":
+        return Advice("nobody: the service continues by itself")
+    if transaction.status is Status.PREPARED:
+        return Advice("its initiator, the application that began it")
+    yet = " yet" if failing or (participant and participant.failing_since_unix_ms) else ""
+    return Advice(f"nobody{yet}: the coordinator continues by itself")
+
+
+def _advice_on_calls(situation: Situation, worst: CallKey | None) -> Advice:
+    transaction, participant = situation.transaction, situation.participant
+    refusal = Refusal.parse(situation.attention)
+    if refusal.is_conflict:
+        return Advice("an operator: no retry can resolve the conflict")
+    if refusal.is_id_reused:
+        return Advice("an operator: no retry can make the participant do the work")
+    if refusal.is_lost_branch:
+        return Advice("whoever runs the participant's database: no retry can bring the branch back")
+    if worst is None:
+        return Advice("an operator")
+    url = transaction.url(worst)
+    if participant and participant.failing_since_unix_ms and not transaction.attention():
+        url = participant.address
+    address = address_of(url) or redact_url(url)
+    if transaction.call(worst).last_result is Result.FORBIDDEN:
+        rule = f"Start all nodes with a --participant-allow rule for {address}."
+        return Advice("an operator of the cluster", rule)
+    return _repair(address)
+
+
+def _repair(address: str) -> Advice:
+    return Advice(f"whoever runs {address}", f"Repair {address}. {_THEN_RETRY}")
+
+
+def _advice_on_workflow(situation: Situation, where: Whereabouts, expected: str) -> Advice:
+    owner = f"whoever runs the service {where.service}"
+    if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS):
+        return Advice("an operator, as the reason for attention says")
+    if where.waits_for == "operator":
+        return Advice("an operator, after checking what the service has done")
+    if where.state is RunState.HALTED:
+        return Advice(owner, f"Deploy a fix to {where.service}, which resumes it.")
+    if not (situation.attention and where.process):
+        if situation.attention or not (where.process or where.waits_for):
+            return Advice("an operator" if where.waits_for == "lock" else owner)
+        return Advice(
+            f"whoever sends the {expected}" if expected else "nobody: the service continues by itself"
+        )
+    step = failing_step(situation.attention)
+    if address := address_of(step.replace("***@", "")):
+        return _repair(address)
+    if not step:
+        return Advice(owner)
+    return Advice(
+        f"whoever can repair the step {step}",
+        f"Find the cause in the errors of {step}: its code, or something that it calls. {_THEN_RETRY}",
+    )
