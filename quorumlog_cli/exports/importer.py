@@ -3,8 +3,9 @@
 The txns are sent one after the other, in the order of the file. So whatever ends an import, the store has the
 entries up to some line, and importing the file again finishes the job: the puts are idempotent.
 
-A first pass writes nothing. It shows the server the largest entry and every key, and decides on every lease,
-so that a value above the limit, a missing permission or a missing lease stops the import before it begins.
+A first pass writes nothing. It shows the server the largest entry, and every key if any can be refused, and
+decides on every lease. So a value above the limit, a missing permission or a missing lease stops the import
+before it begins.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class Importer:
         """Raise RequestRefused if an entry cannot be written."""
         if self._spool.largest is not None:
             await self._check(self._spool.largest)
-        await self._each_batch(self._check_batch, on_progress)
+        may_refuse_keys = self._repair or await self._may_require_login()
+        await self._each_batch(self._check_batch if may_refuse_keys else self._plan_leases, on_progress)
 
     async def write(self, on_progress: OnProgress) -> None:
         await self._each_batch(self._write_batch, on_progress)
@@ -96,10 +98,20 @@ class Importer:
             await self._within_limits(step, batch[: len(batch) // 2])
             await self._within_limits(step, batch[len(batch) // 2 :])
 
-    async def _check_batch(self, batch: list[Entry]) -> None:
+    async def _may_require_login(self) -> bool:
+        """Return False if authentication is known to be off."""
+        try:
+            return (await self._client.auth.status()).is_enabled
+        except RequestRefused:  # this user may not ask, or this server cannot say
+            return True
+
+    async def _plan_leases(self, batch: list[Entry]) -> None:
         if (refused := await self.leases.plan(batch)) is not None:
             self.line = refused.line
             raise RequestRefused(_NO_LEASE_TEXT, code="NOT_FOUND")
+
+    async def _check_batch(self, batch: list[Entry]) -> None:
+        await self._plan_leases(batch)
         kept = _last_of_each_key(self.leases.kept(batch))
         try:
             await probe(self._client, (Put(each.key, lease=each.lease) for each in kept), repair=self._repair)

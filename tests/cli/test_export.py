@@ -191,6 +191,18 @@ def test_a_value_above_the_limit_of_the_server_prevents_every_write(run, client,
     assert not stored(client, key)
 
 
+def test_without_authentication_an_import_sends_each_key_once(run, key, file, monkeypatch) -> None:
+    async def counted(self, txn, **options):
+        sent.extend((*txn.success, *txn.failure))
+        return await real(self, txn, **options)
+
+    real, sent = Client.txn, []
+    monkeypatch.setattr(Client, "txn", counted)
+    file.write_bytes(lines({f"{key}{n}": "v" for n in range(200)}))
+    assert run("import", file)[0] == 0
+    assert len(sent) == 200 + 1  # the largest is tried first
+
+
 def test_a_dry_run(run, client, key, file) -> None:
     client.put(f"{key}d", "new", ttl_s=600)
     put_all(client, {f"{key}a": "old", f"{key}b": "new"})
