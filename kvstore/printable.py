@@ -8,6 +8,7 @@ direction of text. So whatever people read passes through here, which shows such
 
 from __future__ import annotations
 
+import codecs
 import re
 from typing import Final
 
@@ -39,9 +40,11 @@ def printable_json(line: str) -> str:
 
 
 def abbreviated(data: bytes, bytes_max: int) -> str:
-    """Return the beginning of a key or a value as one printable line. "..." marks a cut."""
-    text = printable(data[:bytes_max].decode(errors="surrogateescape"))
-    return f"{text}..." if len(data) > bytes_max else text
+    """Return the beginning of a key or a value as one printable line. "..." marks a cut, which is never
+    inside a character."""
+    is_whole = len(data) <= bytes_max
+    text, _ = codecs.utf_8_decode(data[:bytes_max], "surrogateescape", is_whole)
+    return printable(text) if is_whole else f"{printable(text)}..."
 
 
 def _escaped(match: re.Match[str]) -> str:

@@ -7,6 +7,7 @@ lost, and a scenario in progress is not cleaned up.
     server       listens, and prints the address
     api          the routes, and what their requests may contain
     access       who may use them
+    language     the view's own messages, in English and Chinese
     commands     faults and the ack policy: runs the commands that a user would type
     store        put, get and the list of keys, at one node
     write_trace  when each node had a write

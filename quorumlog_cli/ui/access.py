@@ -18,6 +18,7 @@ from kvstore.key_ranges import prefix_range
 from ngrpc.http_messages import HttpError, Request
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.exits import login_hint
+from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import NodeState
 
 HOST: Final = "127.0.0.1"
@@ -40,13 +41,18 @@ class Access:
     def check_origin(self, request: Request) -> None:
         host = request.headers.get("host")
         if host not in self._hosts or request.headers.get("origin") not in (None, f"http://{host}"):
-            raise HttpError(HTTPStatus.FORBIDDEN, f"only the page at http://{self._hosts[0]}/ is served")
+            url = f"http://{self._hosts[0]}/"
+            text = Text(f"only the page at {url} is served", f"只接受来自页面 {url} 的请求")
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
 
     def check_secret(self, request: Request) -> None:
         given = request.headers.get("authorization", "")
         if not (given.isascii() and secrets.compare_digest(given, f"Bearer {self._secret}")):
             command = f"{self._cluster.program} ui"
-            raise HttpError(HTTPStatus.UNAUTHORIZED, f"open the whole address that `{command}` has printed")
+            text = Text(
+                f"open the whole address that `{command}` has printed", f"请打开 `{command}` 输出的完整地址"
+            )
+            raise HttpError(HTTPStatus.UNAUTHORIZED, text)
 
     async def check_login(self, states: Iterable[NodeState]) -> None:
         """The login is tried once, so that the page goes on when the cluster has no majority. The nodes still
@@ -64,8 +70,12 @@ class Access:
             async with Client(endpoints, user=login.user, password=login.password) as client:
                 await client.range(*prefix_range(b""), count_only=True)
         except RequestRefused as error:
-            self._refusal = f"the live view needs a user who may read all keys: {error}{login_hint(error)}"
+            self._refusal = Text(
+                f"the live view needs a user who may read all keys: {error}{login_hint(error)}",
+                f"实时视图需要一个能读取所有键的用户，请用 --user 指定：{error}",
+            )
         except ClientError as error:
-            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, f"cannot log in now: {error}") from None
+            text = Text(f"cannot log in now: {error}", f"暂时无法登录：{error}")
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, text) from None
         else:
             self._has_logged_in = True

@@ -24,6 +24,7 @@ from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.tx.client import AskError
 from quorumlog_cli.ui import commands, store
 from quorumlog_cli.ui.access import Access
+from quorumlog_cli.ui.language import Text, in_chinese
 from quorumlog_cli.ui.load import Load
 from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.scenario import Scenario
@@ -66,8 +67,10 @@ class Api:
             "/api/check": lambda _: load.check(),
             "/api/scenario/begin": lambda body: scenario.begin(_field(body, "id", str)),
             "/api/scenario/end": lambda body: scenario.end(_field(body, "id", str)),
+            "/api/undo-faults": lambda _: scenario.undo_faults(),
             "/api/temporary-policy": lambda body: scenario.policy.require(_field(body, "replicas", int)),
             "/api/saga/begin": lambda _: scenario.saga.begin(),
+            "/api/saga/state": lambda _: scenario.saga.state(),
             "/api/saga/finish": lambda _: scenario.saga.finish(),
         }
 
@@ -89,12 +92,18 @@ class Api:
         body = _parse(request.body)
         await self._sampler.watch()
         if not self._sampler.is_same_cluster:
-            raise HttpError(HTTPStatus.GONE, f"the cluster was wiped: run `{self._cluster.program} ui` again")
+            line = f"{self._cluster.program} ui"
+            text = Text(f"the cluster was wiped: run `{line}` again", f"集群已被删除，请重新运行 `{line}`")
+            raise HttpError(HTTPStatus.GONE, text)
         await self._access.check_login(self._timeline.states.values())
         if view := self._views.get(request.path):
             return Response(orjson.dumps(await view(body)))
         if self._actions_in_flight >= ACTIONS_MAX:
-            raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, f"{ACTIONS_MAX} actions are in flight: retry later")
+            text = Text(
+                f"{ACTIONS_MAX} actions are in flight: retry later",
+                f"已有 {ACTIONS_MAX} 个操作在执行，请稍后重试",
+            )
+            raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, text)
         self._actions_in_flight += 1
         try:
             is_step = "scenario" in body and not request.path.startswith("/api/scenario/")
@@ -168,14 +177,19 @@ class Api:
         for node in self._cluster.nodes:
             if node.name == name and name in self._timeline.states:
                 return node
-        raise HttpError(HTTPStatus.BAD_REQUEST, no_such_node(f"{name!s:.20}", self._cluster))
+        shown = f"{name!s:.20}"
+        text = Text(no_such_node(shown, self._cluster), f"集群里没有节点 {shown!r}")
+        raise HttpError(HTTPStatus.BAD_REQUEST, text)
 
 
 def answer_error(error: Exception, _: Request) -> Response:
     """A request that this server refuses has had no effect. Of any other failure, that is not known."""
     status = error.status if isinstance(error, HttpError) else HTTPStatus.BAD_GATEWAY
     applied = "no" if status < HTTPStatus.INTERNAL_SERVER_ERROR else "unknown"
-    return Response(json.dumps({"error": str(error), "applied": applied}).encode(), status)
+    chinese = "请求太大，没有执行" if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE else in_chinese(error)
+    return Response(
+        json.dumps({"error": str(error), "error_zh": chinese, "applied": applied}).encode(), status
+    )
 
 
 def _parse(data: bytes) -> Json:

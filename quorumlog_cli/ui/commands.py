@@ -14,6 +14,7 @@ from kvstore.printable import printable_lines
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE
 from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import Json
 
 
@@ -21,7 +22,20 @@ def command_line(cluster: Cluster, arguments: Sequence[str]) -> str:
     """Return the command as a user would type it."""
     if arguments[0] == "ctl" and cluster.login.user:
         arguments = ["ctl", f"--user={cluster.login.user}", *arguments[1:]]
-    return f"{cluster.program} {shlex.join(arguments)}"
+    return f"{cluster.program} {' '.join(map(_quoted, arguments))}"
+
+
+def _quoted(argument: str) -> str:
+    """Quote for a shell. Characters that would not survive being shown and copied become escapes."""
+    if argument.isprintable():
+        return shlex.quote(argument)
+    escaped = (
+        each
+        if each.isprintable() and each not in "\\'"
+        else "".join(f"\\x{byte:02x}" for byte in os.fsencode(each))
+        for each in argument
+    )
+    return f"$'{''.join(escaped)}'"
 
 
 async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
@@ -43,31 +57,42 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
             env=os.environ | place,
         )
     except OSError as error:
-        output = f"The command could not be started, and has changed nothing: {error}"
-        return {"command": line, "is_ok": False, "output": output}
+        text = Text(
+            f"The command could not be started, and has changed nothing: {error}",
+            f"命令无法启动，没有做任何修改：{error}",
+        )
+        return {"command": line, "is_ok": False, "output": text, "output_zh": text.chinese}
     try:
         printed, _ = await process.communicate(cluster.login.password.encode() if needs_login else b"")
     finally:
         # Even if cancelled, or the command could take effect after a scenario's cleanup.
         status = await process.wait()
-    output = printable_lines(printed.decode(errors="replace").strip())
-    return {"command": line, "is_ok": status == 0, "output": _with_reason(output, status)}
+    text = _with_reason(printable_lines(printed.decode(errors="replace").strip()), status)
+    return {"command": line, "is_ok": status == 0, "output": text, "output_zh": text.chinese}
 
 
-def _with_reason(output: str, status: int) -> str:
+def _with_reason(output: str, status: int) -> Text:
     """Add how a command has ended, if it could not say why it failed."""
     if status < 0:
-        ending = f"was ended by signal {-status} ({signal.strsignal(-status)})"
+        ending = Text(
+            f"was ended by signal {-status} ({signal.strsignal(-status)})", f"被信号 {-status} 终止"
+        )
     elif status and not output:
-        ending = f"ended with status {status}, and printed nothing"
+        ending = Text(f"ended with status {status}, and printed nothing", f"以状态 {status} 退出，没有输出")
     else:
-        return output
-    return f"{output}\nThe command {ending}. Whether it has taken effect is unknown.".lstrip()
+        return Text(output, output)
+    return Text(
+        f"{output}\nThe command {ending}. Whether it has taken effect is unknown.".lstrip(),
+        f"{output}\n命令{ending.chinese}，无法确定是否已经生效。".lstrip(),
+    )
 
 
 async def run_checked(cluster: Cluster, arguments: Sequence[str]) -> Json:
     """Like `run`, but raises ClusterError if the command fails."""
     result = await run(cluster, arguments)
     if not result["is_ok"]:
-        raise ClusterError(f"`{result['command']}` has failed: {result['output']}")
+        line = result["command"]
+        raise ClusterError(
+            Text(f"`{line}` has failed: {result['output']}", f"`{line}` 失败：{result['output_zh']}")
+        )
     return result

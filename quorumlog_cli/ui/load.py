@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
 import grpc.aio
 
+from kvstore.checking.history import Operation, Range, may_be_stale
 from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided
 from kvstore.pb import rpc_pb2
@@ -28,6 +30,23 @@ LOGIN_INTERVAL_S: Final = 30.0
 """Well below the lifetime of a token."""
 
 
+def verdict_on(operations: Sequence[Operation]) -> Json:
+    """The verdict is linearizable, violated or undecided. Only a linearizable read can contradict a history,
+    so without an answered one there is nothing to check."""
+    answered = [one for one in operations if one.outcome == "ok" and not may_be_stale(one.request)]
+    reads = sum(isinstance(one.request, Range) for one in answered)
+    counts = {"calls": len(operations), "reads": reads, "writes": len(answered) - reads}
+    if not reads:
+        return counts | {"verdict": "nothing to check"}
+    try:
+        violations = check_linearizable(operations)
+    except Undecided as error:
+        return counts | {"verdict": "undecided", "detail": str(error)}
+    if violations:
+        return counts | {"verdict": "violated", "detail": str(violations[0])}
+    return counts | {"verdict": "linearizable"}
+
+
 class Load:
     """Each run has keys of its own, so that its history begins with an empty store."""
 
@@ -36,6 +55,7 @@ class Load:
         self._recording = Recording("", "", ())
         self._task: asyncio.Task[None] | None = None
         self._writes: Counter[str] = Counter()
+        self._verdict: Json | None = None
 
     @property
     def is_running(self) -> bool:
@@ -43,12 +63,17 @@ class Load:
 
     def status(self) -> Json:
         calls = len(self._recording.history.operations)
-        return {"is_running": self.is_running, "calls": calls, "writes": self._writes}
+        return {
+            "is_running": self.is_running,
+            "calls": calls,
+            "writes": self._writes,
+            "verdict": self._verdict,
+        }
 
     def start(self) -> None:
         """Begin a new history, unless the load is running."""
         if not self.is_running:
-            self._recording, self._writes = Recording("", "", ()), Counter()
+            self._recording, self._writes, self._verdict = Recording("", "", ()), Counter(), None
             self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
@@ -58,19 +83,14 @@ class Load:
             await asyncio.wait([self._task])
 
     async def check(self) -> Json:
-        """Check the history so far. The verdict is linearizable, violated or undecided."""
-        history = self._recording.history.operations
-        operations = [one if one.return_ns else replace(one) for one in history]  # those may still change
-        try:
-            violations = await asyncio.to_thread(check_linearizable, operations)
-        except Undecided as error:
-            return {"verdict": "undecided", "calls": len(operations), "detail": str(error)}
-        detail = str(violations[0]) if violations else ""
-        return {
-            "verdict": "violated" if violations else "linearizable",
-            "calls": len(operations),
-            "detail": detail,
-        }
+        """Check the history so far. The verdict is part of the status until the next check or run."""
+        recording = self._recording
+        # Calls in flight are copied, since they may still change.
+        operations = [one if one.return_ns else replace(one) for one in recording.history.operations]
+        verdict = await asyncio.to_thread(verdict_on, operations)
+        if recording is self._recording:
+            self._verdict = verdict
+        return verdict
 
     async def _run(self) -> None:
         recording, prefix = self._recording, f"{LOAD_PREFIX}{secrets.token_hex(3)}/".encode()

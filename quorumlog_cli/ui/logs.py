@@ -35,17 +35,38 @@ class Span(NamedTuple):
     fold: Fold = ""
 
 
+class Configurations:
+    """The committed configurations of all logs. A node that has joined later lacks the earlier ones, yet an
+    entry must look the same in every log."""
+
+    def __init__(self) -> None:
+        self._entries: dict[int, Entry] = {}
+
+    def unless_repeated(self, entry: Entry) -> Entry:
+        """A configuration that reads like the last one is bookkeeping, as when a member adds its labels."""
+        if not entry.text.startswith("config: "):
+            return entry
+        if entry.index not in self._entries:
+            last = self._entries.get(
+                max((index for index in self._entries if index < entry.index), default=0)
+            )
+            if len(self._entries) >= SPANS_MAX:
+                del self._entries[min(self._entries)]
+            self._entries[entry.index] = entry._replace(is_bookkeeping=bool(last and last.text == entry.text))
+        return self._entries[entry.index]
+
+
 class LogTail:
     """What was seen of one node's log. It has gaps where the log grew faster than it was sampled."""
 
-    def __init__(self) -> None:
+    def __init__(self, configurations: Configurations) -> None:
         self.commit_index = 0
         """Entries up to here never change, so the node is asked only for later ones."""
         self.replaced: dict[int, Entry] = {}
         """Uncommitted entries that a later leader has overwritten, by index."""
         self._committed: deque[Span] = deque(maxlen=SPANS_MAX)
         self._uncommitted: list[Entry] = []
-        self._configuration = ""
+        self._configurations = configurations
 
     def update(self, state: NodeState, entries: Sequence[Entry]) -> list[Entry]:
         """Take the node's entries after `commit_index`. Return those that they have replaced."""
@@ -57,17 +78,10 @@ class LogTail:
         self.replaced = dict([*self.replaced.items(), *((old.index, old) for old in lost)][-REPLACED_MAX:])
         for entry in entries:
             if self.commit_index < entry.index <= state.commit_index:
-                _append(self._committed, self._unless_repeated(entry))
+                _append(self._committed, self._configurations.unless_repeated(entry))
         self.commit_index = max(self.commit_index, state.commit_index)
         self._uncommitted = [entry for entry in entries if entry.index > self.commit_index]
         return lost
-
-    def _unless_repeated(self, entry: Entry) -> Entry:
-        """A configuration that reads like the last one is bookkeeping, as when a member adds its labels."""
-        if not entry.text.startswith("config: "):
-            return entry
-        last, self._configuration = self._configuration, entry.text
-        return entry._replace(is_bookkeeping=entry.text == last)
 
     def spans(self) -> list[Span]:
         spans = list(self._committed)

@@ -10,6 +10,7 @@ from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.exits import complain
 from quorumlog_cli.ui import commands
+from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import Json
 
 WAIT_TIMEOUT_MS: Final = 1000
@@ -76,14 +77,17 @@ class TemporaryPolicy:
         login = self._cluster.login
         node = next((node for node in self._cluster.nodes if node.state == "running"), None)
         if node is None:
-            raise ClusterError("the ack policy cannot be read: no node is running")
+            raise ClusterError(
+                Text("the ack policy cannot be read: no node is running", "无法读取确认策略：没有节点在运行")
+            )
         try:
             async with Client(node.client_url, user=login.user, password=login.password) as client:
                 # After a linearizable read, the node knows every committed change.
                 await client.range("any", count_only=True, timeout_s=READ_TIMEOUT_S)
                 return (await client.ack_status(client.endpoints[0])).settings
         except ClientError as error:
-            raise ClusterError(f"the ack policy cannot be read: {error}") from None
+            text = Text(f"the ack policy cannot be read: {error}", f"无法读取确认策略：{error}")
+            raise ClusterError(text) from None
 
 
 def _flags(settings: AckSettings) -> Flags:

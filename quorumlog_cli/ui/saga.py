@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import cache
 from typing import Any, Final
@@ -23,6 +23,7 @@ from quorumlog_cli.demo.saga import TIMEOUT_S, Service, order
 from quorumlog_cli.tx.client import AskError, CoordinatorClient, UnknownTransaction
 from quorumlog_cli.tx.story import is_over
 from quorumlog_cli.ui.commands import command_line
+from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import Json
 
 ASK_TIMEOUT_S: Final = 3.0
@@ -39,10 +40,12 @@ class GuidedSaga:
         self._running = AsyncExitStack()
         self._gid = ""
         self._services: list[Service] = []
+        self._is_abandoned = False
 
     async def begin(self) -> Json:
         """Order three apples while the wallet is down. Return when the order is half done."""
         async with self._lock:
+            self._is_abandoned = False
             await self.close()
             await asyncio.to_thread(self._check_access)
             directory = self._running.enter_context(scratch_directory())
@@ -54,25 +57,52 @@ class GuidedSaga:
                 await coordinator.submit(order(self._gid, stock, wallet, apples=3))
 
             async def has_failed() -> bool:
-                return any(call["failures"] for call in (await self._found())["calls"])
+                return _failures(await self._found()) > 0
 
-            await wait_until(has_failed, "the wallet is called", TIMEOUT_S)
-            return await self._state()
+            await self._wait_until(has_failed, Text("the wallet is called", "调用钱包服务"))
+            return await self.state()
+
+    async def state(self) -> Json:
+        """Return the order, the amounts of the services, and the node that has made the last call."""
+        self._check_order()
+        stock, wallet = self._services
+        found = await self._found()
+        return {
+            "gid": self._gid,
+            "has_succeeded": found["status"] == "succeed",
+            "executor": found["timeline"][-1]["node"],
+            "apples": stock.amount(),
+            "euros": wallet.amount(),
+            "command": command_line(self._cluster, ["ctl", "tx", "show", self._gid]),
+        }
 
     async def finish(self) -> Json:
-        """Start the wallet, and return when the order has ended."""
+        """Start the wallet, and return when the order has ended. The backoff has grown while the user was
+        reading, so each failed call is retried at once."""
         async with self._lock:
-            if not self._gid:
-                raise ClusterError("no order is in progress")
+            self._check_order()
+            retried = 0
 
             async def is_finished() -> bool:
-                return is_over(await self._found())
+                nonlocal retried
+                found = await self._found()
+                if not is_over(found) and _failures(found) != retried:
+                    with suppress(AskError):  # it has just finished, or the next poll tries again
+                        await asyncio.to_thread(
+                            self._client().intervene, self._gid, "retry", "the wallet is back"
+                        )
+                        retried = _failures(found)
+                return is_over(found)
 
             async with self._services[1].running():
-                await wait_until(is_finished, "the order is finished", TIMEOUT_S)
-            state, self._gid = await self._state(), ""
+                await self._wait_until(is_finished, Text("the order is finished", "订单完成"))
+            state, self._gid = await self.state(), ""
             await self.close()
             return state
+
+    def abandon(self) -> None:
+        """Make a `begin` or `finish` in flight give up waiting."""
+        self._is_abandoned = True
 
     async def close(self) -> None:
         """End the services. An unfinished order is stopped, or the cluster would call them forever."""
@@ -82,26 +112,33 @@ class GuidedSaga:
                 await asyncio.to_thread(self._client().intervene, gid, "stop", "its scenario was abandoned")
         await self._running.aclose()
 
+    async def _wait_until(self, condition: Callable[[], Awaitable[bool]], what: Text) -> None:
+        async def is_done() -> bool:
+            return self._is_abandoned or await condition()
+
+        try:
+            await wait_until(is_done, what, TIMEOUT_S)
+        except ClusterError as error:
+            raise ClusterError(Text(str(error), f"等待{what.chinese}超时")) from None
+        if self._is_abandoned:
+            raise ClusterError(Text("the scenario has ended", "场景已经结束"))
+
+    def _check_order(self) -> None:
+        if not self._gid:
+            raise ClusterError(Text("no order is in progress", "没有进行中的订单"))
+
     def _check_access(self) -> None:
         """Refuse to begin an order that this process could not follow."""
         try:
             self._client().transaction("order")
         except AskError as error:
             if error.exit_status is Exit.REFUSED and not isinstance(error, UnknownTransaction):
-                raise ClusterError(
+                text = Text(
                     f"this saga needs a token with the role operate, in {TOKEN_VARIABLE} when the live view "
-                    f"starts. The coordinator has {error}"
-                ) from None
-
-    async def _state(self) -> Json:
-        stock, wallet = self._services
-        return {
-            "gid": self._gid,
-            "executor": (await self._found())["timeline"][-1]["node"],
-            "apples": stock.amount(),
-            "euros": wallet.amount(),
-            "command": command_line(self._cluster, ["ctl", "tx", "show", self._gid]),
-        }
+                    f"starts. The coordinator has {error}",
+                    f"这个 saga 需要角色为 operate 的令牌，请在启动实时视图前设置 {TOKEN_VARIABLE}",
+                )
+                raise ClusterError(text) from None
 
     async def _found(self) -> Mapping[str, Any]:
         return await asyncio.to_thread(self._client().transaction, self._gid)
@@ -113,3 +150,7 @@ class GuidedSaga:
     def _client(self) -> CoordinatorClient:
         token = plain(os.environ.get(TOKEN_VARIABLE, ""))
         return CoordinatorClient(self._urls(), token=token, timeout_s=ASK_TIMEOUT_S)
+
+
+def _failures(transaction: Mapping[str, Any]) -> int:
+    return sum(call["failures"] for call in transaction["calls"])

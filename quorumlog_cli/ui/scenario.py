@@ -8,9 +8,9 @@ its page has chosen. It ends
 * when the page no longer renews its lease, as after a crash of the browser;
 * when another scenario begins, or this process is told to exit.
 
-The cleanup waits for a step in flight, and later steps are refused. A cleanup that has failed is repeated
-before the next scenario, and at the exit. If this process is killed, there is none: for that case it prints
-the command that restores the ack policy before it changes the policy.
+The cleanup waits for a command in flight, but not for the saga, and later steps are refused. A cleanup that
+has failed is repeated before the next scenario, and at the exit. If this process is killed, there is none:
+for that case it prints the command that restores the ack policy before it changes the policy.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.console.exits import complain
 from quorumlog_cli.ui import commands
+from quorumlog_cli.ui.language import Text, in_chinese
 from quorumlog_cli.ui.policy import TemporaryPolicy
 from quorumlog_cli.ui.saga import GuidedSaga
 from quorumlog_cli.ui.sampler import Sampler
@@ -49,9 +50,10 @@ class Scenario:
 
     async def begin(self, scenario_id: str) -> Json:
         """Return whether an ack policy was turned off for the scenario. Raises ClusterError."""
+        self.saga.abandon()
         async with self._lock:
             self._id = None
-            await self._undo_faults()
+            await self.undo_faults()
             await self._clean_up()
             self._id, self._intervals_left, self._needs_cleanup = scenario_id, LEASE_INTERVALS, True
             return {"had_policy": await self.policy.turn_off()}
@@ -61,7 +63,8 @@ class Scenario:
         """Hold off the cleanup while the body runs. Raises HttpError if the scenario has ended."""
         async with self._lock:
             if scenario_id != self._id:
-                raise HttpError(HTTPStatus.CONFLICT, "this scenario has ended: start it again")
+                text = Text("this scenario has ended: start it again", "这个场景已经结束，请重新开始")
+                raise HttpError(HTTPStatus.CONFLICT, text)
             yield
 
     async def renew(self, scenario_id: str) -> Json:
@@ -73,6 +76,8 @@ class Scenario:
 
     async def end(self, scenario_id: str | None) -> Json:
         """Does nothing if another scenario has begun since. Raises ClusterError."""
+        if scenario_id == self._id:
+            self.saga.abandon()
         async with self._lock:
             if scenario_id == self._id:
                 self._id = None
@@ -103,16 +108,21 @@ class Scenario:
             if self._sampler.is_same_cluster:
                 try:
                     if any(node.state != "stopped" for node in self._cluster.nodes):  # not after `stop`
-                        await self._undo_faults()
+                        await self.undo_faults()
                 finally:
                     await self.policy.restore()
         except ClusterError as error:
-            raise ClusterError(f"the scenario's changes were not all undone: {error}") from None
+            text = Text(
+                f"the scenario's changes were not all undone: {error}",
+                f"场景的修改没有全部撤销：{in_chinese(error)}",
+            )
+            raise ClusterError(text) from None
         finally:
             await self.saga.close()
         self._needs_cleanup = False
 
-    async def _undo_faults(self) -> None:
+    async def undo_faults(self) -> Json:
+        """Raises ClusterError."""
         cluster = self._cluster
         if any(node.state == "paused" for node in cluster.nodes):
             await commands.run_checked(cluster, ["resume"])
@@ -120,3 +130,4 @@ class Scenario:
             await commands.run_checked(cluster, ["heal"])
         if any(node.state == "stopped" for node in cluster.nodes):
             await commands.run_checked(cluster, ["start"])
+        return {}

@@ -18,6 +18,7 @@ from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.ui.commands import command_line
+from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import Json, NodeState
 from quorumlog_cli.ui.write_trace import WriteTrace
 from quorumlog_server.entry_descriptions import KEY_BYTES_MAX
@@ -58,14 +59,20 @@ async def put(
         is_met = result.ack is None or result.ack.met == "yes"
         answer = {"outcome": "acknowledged" if is_met else "degraded", "revision": result.header.revision}
     commands = [command_line(cluster, ["isolate", node.name])] if isolates else []
-    commands.append(_command(cluster, node, ["put"], key, value))
+    piped = "printf - | " if value == "-" else ""  # as an argument, "-" means standard input
+    commands.append(piped + _command(cluster, node, ["put"], key, value))
     return answer | {"trace": trace and trace.result(), "command": " && ".join(commands)}
 
 
 async def _isolate(cluster: Cluster, node: Node) -> None:
     answers = await asyncio.to_thread(faults.ask, faults.isolate(cluster, node))
     if not any(isinstance(answer, dict) and answer.get("ok") for answer in answers.values()):
-        raise ClusterError(f"{node.name} could not be isolated: no node has accepted the fault")
+        raise ClusterError(
+            Text(
+                f"{node.name} could not be isolated: no node has accepted the fault",
+                f"无法隔离 {node.name}：没有节点接受这个故障",
+            )
+        )
 
 
 async def get(

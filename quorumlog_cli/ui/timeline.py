@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from quorumlog_cli.ui import logs
@@ -27,7 +28,7 @@ class Timeline:
 
     def __init__(self) -> None:
         self.states: dict[str, NodeState] = {}
-        self.tails: defaultdict[str, logs.LogTail] = defaultdict(logs.LogTail)
+        self.tails: defaultdict[str, logs.LogTail] = defaultdict(partial(logs.LogTail, logs.Configurations()))
         self.events: deque[Json] = deque(maxlen=EVENTS_MAX)
         self._frames: deque[Json] = deque(maxlen=EVENTS_MAX)
         self._rows: list[Json] = []

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from kvstore.printable import printable, printable_lines
+from kvstore.printable import abbreviated, printable, printable_lines
 
 
 @pytest.mark.parametrize(
@@ -31,3 +31,8 @@ def test_active_characters_are_escaped(text: str, shown: str | None) -> None:
 
 def test_lines_stay_lines() -> None:
     assert printable_lines("a\tb\r\n\x1b[1mc") == "a\tb\\r\n\\x1b[1mc"
+
+
+def test_a_cut_is_never_inside_a_character() -> None:
+    assert abbreviated("你好".encode(), 5) == "你..."
+    assert abbreviated("你好".encode()[:5], 5) == r"你\xe5\xa5"

@@ -2,34 +2,53 @@
 
 import { $, fill, make, minor, urgent } from "./dom.js";
 import { t } from "./language.js";
-import { command, fillNodeChoice, onSubmit, replicasText, statusArea } from "./parts.js";
-import { call } from "./server.js";
+import { recall, remember } from "./memory.js";
+import { command, fillNodeChoice, onSubmit, replicasText, requirement, statusArea } from "./parts.js";
+import { call, NoAnswer } from "./server.js";
+
+const LOST = ["The page was reloaded, or lost its connection, before the command ended. It may have taken effect.", "页面在命令结束之前刷新了，或者连接已断开。命令可能已经生效。"];
 
 const showResult = statusArea("fault-result");
 
-/** Return whether the command has succeeded. */
-async function run(route, body) {
-  showResult(() => [minor(t("Running…", "执行中……"))]);
-  try {
-    const { command: line, is_ok: isOk, output } = await call(route, body);
-    showResult(() => [command(line), isOk ? "" : make("pre", { class: "urgent" }, output)]);
-    return isOk;
-  } catch (error) {
-    showResult(() => [urgent(error.message)]);
-    return false;
-  }
+let shownPolicy; // as JSON
+
+function showOutcome(outcome) {
+  remember("fault", outcome);
+  const { command: line, is_ok: isOk, output, output_zh: chinese, error } = outcome;
+  showResult(() => (error ? [urgent(t(...error))] : [command(line), isOk ? "" : make("pre", { class: "urgent" }, t(output, chinese))]));
 }
 
-export const inject = (name, fields = {}) => run("fault", { name, ...fields });
-export const setTemporaryPolicy = (replicas) => run("temporary-policy", { replicas });
-const setPolicy = (replicas, degrades) => run("policy", { replicas, degrades });
+/** Run the command of a route. Return whether it has succeeded. */
+export async function runCommand(route, body) {
+  remember("fault", { error: LOST });
+  showResult(() => [minor(t("Running…", "执行中……"))]);
+  const outcome = await call(route, body).catch((error) => ({ error: error instanceof NoAnswer ? LOST : error.texts }));
+  showOutcome(outcome);
+  return Boolean(outcome.is_ok);
+}
+
+const inject = (name, fields = {}) => runCommand("fault", { name, ...fields });
+const setPolicy = (replicas, degrades) => runCommand("policy", { replicas, degrades });
 
 export function showFaultControls(frame) {
   fillNodeChoice("fault-node", frame);
   fill("side-choice", ...frame.nodes.map(({ name }) => make("label", {}, make("input", { type: "checkbox", value: name }), name)));
-  fill("replicas", ...frame.nodes.map((_, n) => make("option", { value: n }, n ? `${t("wait for", "等待")} ${replicasText(n)}` : t("off", "关闭"))));
+  showPolicyForm(frame);
 }
 
+/** The form follows the cluster's policy whenever that changes. In between, it keeps what the user has chosen. */
+function showPolicyForm({ nodes, policy }) {
+  const isOffered = !policy || (policy.replicas > 0 && policy.replicas < nodes.length);
+  const options = nodes.map((_, n) => make("option", { value: n }, n ? `${t("wait for", "等待")} ${replicasText(n)}` : t("off", "关闭")));
+  fill("replicas", isOffered ? "" : make("option", { value: "" }, requirement(policy)), ...options);
+  const settings = JSON.stringify([isOffered, policy?.replicas, policy?.on_timeout]);
+  if (settings === shownPolicy) return;
+  shownPolicy = settings;
+  $("replicas").value = isOffered ? (policy?.replicas ?? 0) : "";
+  if (policy) $("on-timeout").value = policy.on_timeout;
+}
+
+if (recall("fault")) showOutcome(recall("fault"));
 for (const button of $("node-faults").querySelectorAll("button")) {
   button.onclick = () => inject(button.id, { node: $("fault-node").value });
 }

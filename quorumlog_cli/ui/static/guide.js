@@ -3,77 +3,95 @@
 import { $, fill, make, minor, say, urgent } from "./dom.js";
 import { onLanguage, PageError, t } from "./language.js";
 import { SCENARIOS } from "./scenarios.js";
-import { asStepOf, call, observed } from "./server.js";
+import { call, NoAnswer } from "./server.js";
+import { Stage } from "./stage.js";
+import { showPresent } from "./timeline.js";
 
-let run = null; // the scenario that is shown
+let shown = null; // a run of a scenario
 
 function show() {
-  const isBusy = Boolean(run?.isBusy);
-  const button = ([name, { title }]) =>
-    make("button", { type: "button", "data-scenario": name, "aria-pressed": name === run?.name, ...(isBusy && { disabled: "" }) }, t(title.en, title.zh));
+  const button = ([name, { title }]) => make("button", { type: "button", "data-scenario": name, "aria-pressed": name === shown?.name }, t(title.en, title.zh));
   fill("scenarios", ...Object.entries(SCENARIOS).map(button));
-  $("guide").hidden = !run;
-  if (!run) return;
+  $("guide").hidden = !shown;
+  if (!shown) return;
+  const { text, error, hadPolicy, isBusy, isOver } = shown;
   const busy = t("Running…", "执行中……");
-  const text = run.text ? t(run.text.en, run.text.zh) : busy;
-  const note = run.hadPolicy && !run.isOver ? minor(t(" Your own ack policy is off until the scenario ends.", "你原来的确认策略暂时关闭，场景结束后恢复。")) : "";
-  fill("guide-text", run.error ? urgent(t("The scenario has stopped: ", "场景已中止："), run.error.message) : text, note);
+  const note = hadPolicy && !isOver ? minor(t(" Your own ack policy is off until the scenario ends.", "你原来的确认策略暂时关闭，场景结束后恢复。")) : "";
+  fill("guide-text", error ? urgent(t("The scenario has stopped: ", "场景已中止："), error.message) : text ? t(text.en, text.zh) : busy, note);
   say("guide-next", isBusy ? busy : t("Next", "下一步"));
-  $("guide-next").disabled = $("guide-close").disabled = isBusy;
-  $("guide-next").hidden = run.isOver;
+  $("guide-next").ariaDisabled = isBusy; // a disabled button would lose the focus
+  if (isOver && document.activeElement === $("guide-next")) $("guide-close").focus();
+  $("guide-next").hidden = isOver;
 }
 
 /** Run `action`, which returns the next text as a generator does. The last text is shown after the cleanup. */
-async function perform(action) {
+async function perform(run, action) {
   run.isBusy = true;
   show();
-  const fail = (error) => {
-    run.error = error;
-    return { done: true };
-  };
-  const { value, done } = await action().catch(fail);
-  if (done) await call("scenario/end", { id: run.id }).catch(fail);
+  showPresent();
+  const { value, done, error } = await action().catch((error) => ({ done: true, error }));
+  if (run.stage.isClosed) return;
+  if (done) run.error = (await end(run)) ?? error;
   Object.assign(run, { text: value, isOver: done, isBusy: false });
+  if (run === shown) showPresent(); // of which the text speaks
   show();
 }
 
-const nextStep = () => asStepOf(run.id, () => run.steps.next());
-
-async function begin() {
-  const { nodes } = await observed("the cluster", "集群", (frame) => frame);
-  if (nodes.filter((node) => node.is_voter).length < 3) throw new PageError("It needs at least three voters.", "至少需要三个投票节点。");
-  ({ had_policy: run.hadPolicy } = await call("scenario/begin", { id: run.id }));
-  keepLease(run);
-  return nextStep();
+/** Have the server undo the scenario's changes. Return the error if that fails. */
+function end({ stage }) {
+  stage.isClosed = true;
+  return call("scenario/end", { id: stage.id }, { keepalive: true }).then(
+    () => undefined,
+    (error) => error,
+  );
 }
 
-/** The server paces this loop. If it does not answer, the page's alert says so. */
-async function keepLease(own) {
+async function begin(run) {
+  const { nodes } = await run.stage.look();
+  if (run.stage.isClosed) return {};
+  if (nodes.filter((node) => node.is_voter).length < 3) throw new PageError("It needs at least three voters.", "至少需要三个投票节点。");
+  ({ had_policy: run.hadPolicy } = await call("scenario/begin", { id: run.stage.id }));
+  keepLease(run);
+  return run.steps.next();
+}
+
+/** The server paces this loop. */
+async function keepLease(run) {
   let isRunning = true;
-  while (isRunning && own === run) ({ is_running: isRunning } = await call("scenario/renew", { id: own.id }).catch(() => ({})));
-  if (own.isBusy || own.isOver) return;
+  while (isRunning && !run.stage.isClosed) ({ is_running: isRunning } = await call("scenario/renew", { id: run.stage.id }).catch(() => ({})));
+  if (run.stage.isClosed) return;
+  run.stage.isClosed = true;
   const error = new PageError("Another page has started one, or this page has lost its connection.", "另一个页面开始了新的场景，或者本页面的连接已断开。");
-  Object.assign(own, { error, isOver: true });
+  Object.assign(run, { error, isOver: true, isBusy: false });
+  show();
+}
+
+/** Close at once, even during a step. The guide comes back only if the server could not clean up. */
+async function close() {
+  const run = shown;
+  shown = null;
+  show();
+  document.querySelector(`[data-scenario=${run.name}]`).focus();
+  const error = run.stage.isClosed ? undefined : await end(run);
+  if (!error || error instanceof NoAnswer || shown) return; // the page's alert says that nobody answers
+  shown = Object.assign(run, { error, isOver: true, isBusy: false });
   show();
 }
 
 $("scenarios").onclick = ({ target }) => {
   const name = target.dataset.scenario;
   if (!name) return;
-  run = { id: crypto.randomUUID(), name, steps: SCENARIOS[name].steps(), isOver: false };
-  perform(begin);
+  if (shown && !shown.stage.isClosed) end(shown); // if that fails, the next one begins with another try
+  const stage = new Stage();
+  const run = (shown = { name, stage, steps: SCENARIOS[name].steps(stage), isOver: false });
+  perform(run, () => begin(run));
+  $("guide-next").focus();
 };
-$("guide-next").onclick = () => perform(nextStep);
-$("guide-close").onclick = async () => {
-  if (!run.isOver) {
-    await perform(() => run.steps.return());
-    if (run.error) return;
-  }
-  run = null;
-  show();
+$("guide-next").onclick = () => {
+  if (!shown.isBusy) perform(shown, () => shown.steps.next());
 };
+$("guide-close").onclick = close;
 addEventListener("pagehide", () => {
-  // If this request is lost, the lease runs out.
-  if (run && !run.isOver) call("scenario/end", { id: run.id }, { keepalive: true }).catch(() => {});
+  if (shown && !shown.stage.isClosed) end(shown); // if this request is lost, the lease runs out
 });
 onLanguage(show);

@@ -10,13 +10,13 @@ const CHINESE = {
   off: "关闭", sync: "同步", degraded: "已降级", recovering: "恢复中", unmet: "未满足",
   waiting: "等待中", acknowledged: "已确认", refused: "被拒绝", unknown: "结果未知", unreached: "未送达", error: "出错",
   current: "最新", local: "本地", stale: "已过期", listed: "已列出",
-  linearizable: "线性一致", violated: "违反线性一致", undecided: "无法判定",
+  linearizable: "线性一致", violated: "违反线性一致", undecided: "无法判定", "nothing to check": "没有可检查的内容",
   prepared: "已登记", submitted: "已受理", succeeded: "已成功", "rolling back": "回滚中", "rolled back": "已回滚",
   pending: "待执行", running: "执行中", done: "完成", ongoing: "处理中", timeout: "超时", unreachable: "无法连接",
   "bad answer": "响应无效", forbidden: "被禁止", lost: "结果丢失",
 };
 
-let isChinese = (sessionStorage.getItem("language") ?? navigator.language).startsWith("zh");
+let isChinese = (localStorage.getItem("language") ?? navigator.language).startsWith("zh");
 const listeners = [];
 
 export const t = (english, chinese) => (isChinese ? chinese : english);
@@ -32,7 +32,11 @@ export function onLanguage(show) {
 export class PageError extends Error {
   constructor(english, chinese) {
     super();
-    Object.defineProperty(this, "message", { get: () => t(english, chinese) });
+    this.texts = [english, chinese];
+  }
+
+  get message() {
+    return t(...this.texts);
   }
 }
 
@@ -46,6 +50,6 @@ onLanguage(() => (document.documentElement.lang = t("en", "zh-Hans")));
 
 $("language").onclick = () => {
   isChinese = !isChinese;
-  sessionStorage.setItem("language", t("en", "zh"));
+  localStorage.setItem("language", t("en", "zh"));
   for (const show of listeners) show();
 };

@@ -1,41 +1,49 @@
 // The background load, and the check of its history.
 
-import { $, badge, counted, make, minor, say, urgent } from "./dom.js";
+import { $, badge, counted, fill, make, minor, say, urgent } from "./dom.js";
 import { t, word } from "./language.js";
-import { statusArea } from "./parts.js";
+import { reload } from "./refresh.js";
 import { call } from "./server.js";
 
-const TONES = { linearizable: "good", violated: "bad", undecided: "warn" };
-
-const showResult = statusArea("verdict");
+// A verdict: its tone, and its meaning in English and Chinese.
+const VERDICTS = {
+  linearizable: ["good", "One order of the calls explains all answers.", "存在一种调用顺序，能解释所有响应。"],
+  violated: ["bad", "No order of the calls explains the answers, unless another client has written these keys.", "任何调用顺序都无法解释这些响应，除非有其他客户端写过这些键。"],
+  undecided: ["warn", "The search for an order took too long, so nothing is known.", "搜索调用顺序耗时过长，没有得出结论。"],
+  "nothing to check": ["idle", "No linearizable read of the load has been answered.", "负载还没有任何线性一致读得到响应。"],
+};
 
 let isRunning = false;
+let notice = null; // draws what stands in place of the verdict
 
-export function showLoad({ is_running: runs, calls, writes }) {
+export function showLoad({ is_running: runs, calls, writes, verdict }) {
   isRunning = runs;
   say("load", runs ? t("Stop", "停止") : t("Start", "开始"));
-  $("check").disabled = !calls;
   const outcomes = Object.entries(writes).map(([outcome, count]) => `${count.toLocaleString()} ${word(outcome)}`);
   const purpose = t("Clients at every node write and read keys under ui-load/, and record the answers.", "客户端在每个节点上读写 ui-load/ 下的键，并记录响应。");
   const counts = t(`${counted(calls, "call")}. Writes: ${outcomes.join(", ") || "none yet"}.`, `${calls} 次调用。写入：${outcomes.join("，") || "暂无"}。`);
   say("load-state", calls ? counts : purpose);
+  fill("verdict", ...(notice?.() ?? (verdict ? verdictWords(verdict) : [])));
 }
 
-const showError = (error) => showResult(() => [urgent(error.message)]);
-
-function showVerdict({ verdict, calls, detail }) {
-  showResult(() => [
-    badge(TONES[verdict], word(verdict)),
-    t(` ${counted(calls, "call")} checked`, ` 已检查 ${calls} 次调用`),
-    detail && make("pre", {}, detail),
-  ]);
+function verdictWords({ verdict, calls, reads, writes, detail }) {
+  const [tone, ...meaning] = VERDICTS[verdict];
+  const scope = t(
+    `The first ${counted(calls, "call")} had ${counted(writes, "committed write")} and ${counted(reads, "answered linearizable read")}.`,
+    `前 ${calls} 次调用里，有 ${writes} 次已提交的写入和 ${reads} 次得到响应的线性一致读。`,
+  );
+  return [badge(tone, word(verdict)), " ", t(...meaning), calls ? minor(t(" ", ""), scope) : "", detail ? make("pre", {}, detail) : ""];
 }
 
-$("load").onclick = () => {
-  if (!isRunning) showResult(() => []);
-  call("load", { is_on: !isRunning }).catch(showError);
-};
-$("check").onclick = () => {
-  showResult(() => [minor(t("Checking…", "检查中……"))]);
-  call("check").then(showVerdict, showError);
-};
+/** Show `meanwhile` in place of the verdict until the server has answered. */
+async function ask(route, body, meanwhile) {
+  notice = meanwhile;
+  notice = await call(route, body).then(
+    () => null,
+    (error) => () => [urgent(error.message)],
+  );
+  reload();
+}
+
+$("load").onclick = () => ask("load", { is_on: !isRunning }, null);
+$("check").onclick = () => ask("check", {}, () => [minor(t("Checking…", "检查中……"))]);

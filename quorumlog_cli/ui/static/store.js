@@ -2,8 +2,9 @@
 
 import { $, badge, code, counted, fill, make, minor } from "./dom.js";
 import { onLanguage, t, word } from "./language.js";
+import { recall, remember } from "./memory.js";
 import { command, fillNodeChoice, onSubmit } from "./parts.js";
-import { call } from "./server.js";
+import { call, NoAnswer } from "./server.js";
 
 const RESULTS_MAX = 5;
 
@@ -20,34 +21,40 @@ const OUTCOMES = {
   local: ["busy", "This is the node's own copy. It asked no other node.", "这是该节点的本地数据，它没有询问其他节点。"],
   stale: ["warn", "This is the node's own copy, and it is out of date.", "这是该节点的本地数据，已经过期。"],
   listed: ["busy"],
+  lost: ["warn", "The page was reloaded, or lost its connection, before the answer came. A write may or may not take effect.", "页面在收到响应之前刷新了，或者连接已断开。写入可能生效，也可能不生效。"],
   error: ["bad"],
 };
 
-let results = [];
+let results = (recall("results") ?? []).map((result) => (result.answer.outcome === "waiting" ? { ...result, answer: { outcome: "lost" } } : result));
 
 /** `action` is its name in both languages. Return the answer. Its outcome is "error" if the node could not be asked. */
 async function request(action, route, body) {
   const result = { action, node: body.node, key: shortened(body.key ?? `${body.prefix}*`), answer: { outcome: "waiting" } };
   results = [result, ...results].slice(0, RESULTS_MAX);
   showResults();
-  result.answer = await call(route, body).catch((error) => ({ outcome: "error", error }));
+  result.answer = await call(route, body).catch((error) => (error instanceof NoAnswer ? { outcome: "lost" } : { outcome: "error", own_error: error.texts }));
   showResults();
   return result.answer;
 }
 
-/** With `isolates`, the node is cut off just before it gets the write. */
-export const put = (node, key, value, isolates = false) => request(["put", "写入"], "put", { node, key, value, isolates });
+/** With the field `isolates`, the node is cut off just before it gets the write. */
+export const put = (node, key, value, fields = {}) => request(["put", "写入"], "put", { node, key, value, ...fields });
 
-export function get(node, key, isSerializable) {
+export function get(node, key, isSerializable, fields = {}) {
   const action = isSerializable ? ["serializable get", "串行化读"] : ["linearizable get", "线性一致读"];
-  return request(action, "get", { node, key, is_serializable: isSerializable });
+  return request(action, "get", { node, key, is_serializable: isSerializable, ...fields });
 }
 
-export const showStoreControls = (frame) => fillNodeChoice("store-node", frame);
+export function showStoreControls(frame) {
+  const isFirst = !$("store-node").length;
+  fillNodeChoice("store-node", frame);
+  if (isFirst && frame.nodes.some(({ name }) => name === recall("store-node"))) $("store-node").value = recall("store-node");
+}
 
-const shortened = (text, length = 60) => (text.length > length ? `${text.slice(0, length)}…` : text);
+const shortened = (text) => text.replace(/^(.{60}).+/su, "$1…");
 
 function showResults() {
+  remember("results", results);
   fill("results", ...results.map(item));
 }
 
@@ -60,18 +67,19 @@ function item({ action, node, key, answer }) {
     make("b", {}, t(` ${action[0]} ${key} at ${node} `, ` 在 ${node} ${action[1]} ${key} `)),
     t(...meaning) ?? "",
     ...details(answer).map((line) => make("div", {}, ...line)),
-    answer.command ? command(shortened(answer.command, 400)) : "",
+    answer.command ? command(answer.command) : "",
   );
 }
 
-function details({ found, newer, newer_at: newerAt, keys, count, trace, error }) {
+function details({ found, newer, newer_at: newerAt, keys, count, trace, error, own_error: ownError }) {
   return [
     found !== undefined && version(found),
     newerAt && [t(`${newerAt} has: `, `${newerAt} 上的值：`), ...version(newer)],
     ...(keys ?? []).map((each) => [code(each.key), " = ", ...version(each)]),
     keys && [minor(t(`${keys.length} of ${counted(count, "key")}, from the node's own copy`, `共 ${count} 个键，显示 ${keys.length} 个，来自该节点的本地数据`))],
     trace && [replication(trace)],
-    error && [minor(error.message ?? error)],
+    error && [minor(t("", "原始消息："), error)],
+    ownError && [minor(t(...ownError))],
   ].filter(Boolean);
 }
 
@@ -94,9 +102,11 @@ function replication({ index, term, stored_ms: stored, majority_ms: majority, po
 
 const chosen = () => [$("store-node").value, $("key").value];
 
+for (const id of ["key", "value"]) $(id).value = recall(id) ?? $(id).value;
+addEventListener("pagehide", () => ["key", "value", "store-node"].forEach((id) => remember(id, $(id).value)));
 onLanguage(showResults);
 onSubmit("store", () => put(...chosen(), $("value").value));
-$("isolate-and-put").onclick = () => put(...chosen(), $("value").value, true);
+$("isolate-and-put").onclick = () => put(...chosen(), $("value").value, { isolates: true });
 $("get").onclick = () => get(...chosen(), false);
 $("get-serializable").onclick = () => get(...chosen(), true);
 $("list").onclick = () => {

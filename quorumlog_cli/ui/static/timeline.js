@@ -20,6 +20,10 @@ let past = null; // the selected event, and its frame
 
 export const lastEventId = () => events.at(-1)?.id ?? 0;
 export const pastFrame = () => past?.frame;
+export const showPresent = () => past && select(null);
+
+/** Return why a node was last elected, as raft's LeaderReason in lower case. */
+export const electionReason = (name) => events.findLast(({ node, role }) => node === name && role === "leader")?.leader_reason;
 
 /** `firstId` is the oldest event that the server still has. */
 export function addEvents(fresh, firstId) {
@@ -101,4 +105,4 @@ $("events").onclick = ({ target }) => {
 };
 $("earlier").onclick = () => select(neighbour(-1));
 $("later").onclick = () => select(neighbour(1));
-$("live").onclick = () => select(null);
+$("live").onclick = showPresent;

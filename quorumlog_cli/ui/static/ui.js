@@ -1,6 +1,7 @@
 // The live view. This module polls for the present frame, and draws it or the one that the timeline selects.
 //
-//   server     requests, and the last frame that has arrived
+//   server     requests, and the frames that arrive
+//   memory     what survives a reload
 //   language   English or Chinese; descriptions.js translates log entries
 //   parts      what several sections show in the same way
 //   picture    the nodes, their links and the sides of a partition
@@ -11,6 +12,7 @@
 //   timeline   the events, and the choice of a past frame
 //   guide      runs the scenarios
 //   scenarios  their steps and texts
+//   stage      what they do to the cluster, and wait for
 //
 // dom.js, refresh.js, time.js and page.css are those of the nodes' own page.
 
@@ -21,15 +23,15 @@ import { showLoad } from "./load.js";
 import { showLogs } from "./logs.js";
 import { showPicture } from "./picture.js";
 import { onReload, repeating } from "./refresh.js";
-import { call, setPresent } from "./server.js";
+import { announceFrame, call } from "./server.js";
 import { showStoreControls } from "./store.js";
 import { addEvents, lastEventId, pastFrame } from "./timeline.js";
 
 const REFRESH_MS = 100;
 
 function show({ frame, events, first_event: firstEvent, load }) {
-  setPresent(frame);
   addEvents(events, firstEvent);
+  announceFrame(frame);
   showPicture(pastFrame() ?? frame);
   showLogs(pastFrame() ?? frame);
   showFaultControls(frame);

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from PIL import Image
 
-from tests.cli.ui.running import open_view, running_view
+from tests.cli.ui.running import IS_BUSY, open_view, running_view
 from tests.support.browser import Browser
 from tests.support.cluster.script import Script
 from tests.support.ports import port_block
@@ -38,7 +38,7 @@ async def record(browser: Browser, directory: Path) -> list[tuple[float, Path]]:
 
     for selector in CLICKS:
         await browser.click(selector)
-        while await browser.run("document.getElementById('guide-close').disabled"):
+        while await browser.run(IS_BUSY):
             if frames:  # the first frame is also the preview, so it should have a text
                 await take()
         if await browser.run("Boolean(document.querySelector('#guide-text .urgent'))"):

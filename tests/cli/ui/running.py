@@ -19,6 +19,7 @@ from tests.support.cluster.script import Script
 
 START_S_MAX = 300
 """This limit only ends tests that hang."""
+IS_BUSY = "document.getElementById('guide-next').ariaDisabled === 'true'"
 
 
 @dataclass
@@ -26,6 +27,7 @@ class View:
     script: Script
     url: str
     secret: str
+    process: asyncio.subprocess.Process | None = None
 
     @property
     def address(self) -> str:
@@ -54,7 +56,7 @@ async def running_view(script: Script, *arguments: str, **environment: str) -> A
         async with asyncio.timeout(START_S_MAX):
             while not (found := re.search(r"is at (\S+)#(\S+)", (await process.stdout.readline()).decode())):
                 assert not process.stdout.at_eof(), "the command has printed no address"
-        yield View(script, found[1], found[2])
+        yield View(script, found[1], found[2], process)
     finally:
         if process.returncode is None:
             process.terminate()
@@ -69,10 +71,23 @@ async def open_view(browser: Browser, view: View) -> str:
     return await browser.run("document.querySelector('.node.leads').dataset.node")
 
 
+async def reload(browser: Browser) -> None:
+    await browser.run("window.isOld = true")
+    await browser.send("Page.reload")
+    while await browser.run("Boolean(window.isOld)"):
+        pass
+    await browser.wait("document.querySelector('.node')")
+
+
+async def text_of(browser: Browser, selector: str) -> str:
+    """Return the text as it is rendered, and so as it would be copied."""
+    return await browser.run(f"document.querySelector({selector!r}).innerText")
+
+
 async def step(browser: Browser, selector: str = "#guide-next") -> str:
     """Begin or continue a scenario, and return the text after this step."""
     await browser.click(selector)
-    await browser.wait("!document.getElementById('guide-close').disabled")
+    await browser.wait(f"!({IS_BUSY})")
     text = await browser.run("document.getElementById('guide-text').innerText")
     is_stopped = await browser.run("Boolean(document.querySelector('#guide-text .urgent'))")
     assert not is_stopped, await browser.run("document.body.innerText")

@@ -1,7 +1,8 @@
-"""A command of the live view that fails says why."""
+"""A command of the live view can be copied, and says why if it fails."""
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -32,3 +33,10 @@ async def test_a_failure_has_a_reason(program, output, tmp_path: Path, monkeypat
     result = await commands.run(Cluster(tmp_path, "./cluster.sh", 1, 2, "", 1, [1]), ["kill", "n1"])
     assert result["command"] == "./cluster.sh kill n1" and not result["is_ok"]
     assert result["output"] == output if program else result["output"].startswith(output)
+
+
+@pytest.mark.parametrize("value", ["", " a  b ", "it's $HOME", "a\tb\u00a0\u202e1 '\\n' 好"])
+def test_a_shell_reads_the_shown_arguments(value, tmp_path: Path) -> None:
+    line = commands.command_line(Cluster(tmp_path, "printf", 1, 2, "", 1, [1]), ["[%s]", value])
+    assert line.isprintable()
+    assert subprocess.check_output(["/bin/bash", "-c", line]).decode() == f"[{value}]"

@@ -134,8 +134,8 @@ async def test_an_abandoned_scenario_is_undone(browser: Browser, script: Script)
         await open_view(browser, view)
         assert "Your own ack policy is off" in await step(browser, "[data-scenario=replica]")
         await step(browser)
-        await step(browser, "#guide-close")
-        assert settings() == before
+        await browser.click("#guide-close")
+        await restored()
 
         await step(browser, "[data-scenario=replica]")
         await browser.send("Page.reload")

@@ -48,6 +48,14 @@ def test_a_configuration_is_shown_if_it_differs() -> None:
     assert texts == ["config: voters 3", "", "config: voters 4"]
 
 
+def test_a_configuration_looks_the_same_at_a_node_that_lacks_the_earlier_ones() -> None:
+    timeline, entries = Timeline(), [Entry(i, 1, "config: voters 3") for i in (1, 2)]
+    add(timeline, report("n1", 2, *entries))
+    add(timeline, report("n1", 2), report("n2", 2, entries[1]))
+    first, second = timeline.present()["rows"][-1]["cells"]
+    assert first == second
+
+
 def test_an_election_between_two_samples_has_a_frame_for_each_step() -> None:
     timeline = Timeline()
     add(timeline, report("n1", 0))
