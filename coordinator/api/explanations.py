@@ -167,7 +167,8 @@ def next_attempts(situation: Situation, awaited: Sequence[CallKey]) -> dict[Call
 
 def _advanced(transaction: Transaction, at: int) -> Transaction:
     """Return a copy as the executor would see it. What is stored may be older than a timeout."""
-    later = replace(transaction, calls={key: copy(call) for key, call in transaction.calls.items()})
+    calls = {key: call if call.has_run else copy(call) for key, call in transaction.calls.items()}
+    later = replace(transaction, calls=calls)
     MODELS[later.model].advance(later, at)
     return later
 

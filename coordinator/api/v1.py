@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncGenerator
 from contextlib import suppress
@@ -35,6 +36,8 @@ from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 PAGE_MAX: Final = 1_000
 EXPORT_MAX: Final = 10**9
 """In effect, no limit."""
+LARGE_BRANCHES: Final = 20
+"""Explaining a transaction takes time for each branch, so a list lets other tasks run after a larger one."""
 ONE: Final = "/v1/transactions/{gid}"
 """The path of a transaction."""
 
@@ -70,7 +73,11 @@ class V1:
         page = await self._coordinator.find(replace(query, is_bounded=accepts_short_pages(request)))
         context = self._context(request.scope)
         flows = self._coordinator.workflows
-        found = [views.summary(await as_shown(flows, each), context) for each in page.transactions]
+        found = []
+        for each in page.transactions:
+            found.append(views.summary(await as_shown(flows, each), context))
+            if len(each.branches) > LARGE_BRANCHES:
+                await asyncio.sleep(0)
         short = {"is_short": True} if page.is_short else {}
         return answer({"transactions": found, "next_cursor": page.next_cursor, **short})
 

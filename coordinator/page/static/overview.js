@@ -84,7 +84,7 @@ function transactionItem(transaction) {
   const { gid, type, created, finished, attention, rollback_reason: reason, explanation } = transaction;
   const next = isOver(transaction) ? `ended ${ago(finished)}` : holdUp(transaction) || nextEvent(transaction);
   const warning = explanation.failure || commitWarning(transaction);
-  const remark = minor(warning && urgent(`${warning}; `), reason ? `${next}: ${reason}` : next);
+  const remark = minor(warning && urgent(`${warning}; `), reason ? `${next}${isOver(transaction) ? ":" : "; the reason of the rollback:"} ${reason}` : next);
   return make(
     "li",
     {},

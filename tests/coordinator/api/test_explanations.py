@@ -130,6 +130,30 @@ async def test_an_undecided_tcc_transaction(show) -> None:
     assert states(shown, "compensations") == [("01/cancel", "not called yet")]
 
 
+async def test_a_fallback_and_a_step_without_a_compensation(show) -> None:
+    made = saga({"01/action": done(), "02/then": Call(CallStatus.FAILED, 3, last_result=Result.TIMEOUT)})
+    made.branches = [
+        Branch("01", {"compensate": "", "action": "http://a/do"}),
+        Branch("02", {"then": "http://a/mail", "instead": "http://a/post"}),
+    ]
+    shown = await show(made)
+    assert states(shown)[1:] == [("02/then", "given up: timeout"), ("02/instead", "not called yet")]
+    assert shown["explanation"]["next"] == "calls 02/instead"
+    made.status = Status.ABORTING
+    assert "01/compensate" not in dict(states(await show(made)))
+
+
+async def test_a_message_whose_sender_does_not_answer(show, coordinator, soon) -> None:
+    message = saga({}, Status.PREPARED)
+    message.model, message.query_prepared = "msg", "http://sender:81/ask"
+    assert (await show(message))["explanation"]["next"].endswith("to submit or abort, and asks it")
+    message.calls[CallKey("00", "msg")] = failing(soon, 15)
+    coordinator.now = lambda: soon + 10_000
+    await store(coordinator, message)
+    told = (await show())["explanation"]
+    assert (told["next"], told["who_acts"]) == ("retries 00/msg", "whoever runs http://sender:81")
+
+
 FAILS = "02/action, {}: 6 failures in a row, the last one: OSError"
 
 

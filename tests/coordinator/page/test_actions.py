@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.coordinator.page.dialogs import confirm
 from tests.support.browser import Browser
 from tests.support.coordinator.fake import ABORTING, FakeCoordinator, explanation, story, transaction
 
@@ -30,12 +31,6 @@ def changes(fake: FakeCoordinator) -> list[str]:
 
 def error(text: str, applied: str = "no") -> dict:
     return {"error": text, "applied": applied, "retry": False}
-
-
-async def confirm(browser: Browser, **fields: str) -> None:
-    for name, text in (fields | {"reason": "why"}).items():
-        await browser.enter(f"#question [name={name}]", text)
-    await browser.click("#question-yes")
 
 
 async def act_on_all(browser: Browser, fake: FakeCoordinator, action: str, **fields: str) -> None:

@@ -6,17 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.coordinator.page.dialogs import confirm
 from tests.coordinator.page.running_shop import running_shop
 from tests.support.browser import Browser
 from tests.support.cluster import cuts, links
 
 pytestmark = pytest.mark.slow
-
-
-async def confirm(browser: Browser, reason: str, **fields: str) -> None:
-    for name, text in (fields | {"reason": reason}).items():
-        await browser.enter(f"#question [name={name}]", text)
-    await browser.click("#question-yes")
 
 
 async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser, tmp_path: Path) -> None:

@@ -171,6 +171,9 @@ def test_an_error_is_not_an_unclear_answer(status, body, is_json_rpc, is_unclear
 
 def test_the_reason_is_in_the_message():
     assert reason(409, '\ufeff{"message": "sold out"}') == "sold out"
+    assert reason(409, r'{"error": "\u4f59\u989d"}') == 'HTTP 409: {"error": "余额"}'
+    for unreadable in r'"\\u4f59"', r'"\ud800"', r'"\u202e"', r'"\u0022"':
+        assert reason(409, unreadable) == f"HTTP 409: {unreadable}"
     for body in ("sold out", '{"message": 1}', "[" * 100_000):
         assert reason(409, body) == f"HTTP 409: {body}"
 

@@ -107,6 +107,19 @@ async def test_a_retry_by_an_operator_skips_the_backoff(
 
 
 @virtually
+async def test_a_retry_that_fails_does_not_hide_the_workflow(world: World, diary: Diary) -> None:
+    diary.errors["a"] = [OSError("down")] * 100
+    async with running(world, order_of(diary, "a")) as order:
+        await order.start("1")
+        await until(lambda: len(diary.lines) == 7)
+        await asyncio.sleep(0.1)
+        await world.coordinator.retry("1", "ada")
+        await until(lambda: len(diary.lines) == 8)
+        await asyncio.sleep(0.5)
+        assert "failures in a row" in await world.attention("1")
+
+
+@virtually
 async def test_a_request_that_the_coordinator_refuses_is_not_repeated(
     world: World, diary: Diary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
