@@ -153,7 +153,7 @@ ROWS: dict[str, Callable[[Target], float]] = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    parser = runner.new_parser(__doc__, rounds=5)
+    parser = runner.new_parser(__doc__, rounds=3)
     parser.prog = "python -m bench.interfaces"
     parser.add_argument(
         "--keys", type=runner.positive_int, default=100_000, help="keys in a list (default 100000)"

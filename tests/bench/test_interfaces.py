@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench import interfaces
-from tests.bench.test_workloads import measured
+from tests.bench.short_runs import measured
 
 
 def test_the_table_divides_the_peers_time_by_ours_in_each_round() -> None:

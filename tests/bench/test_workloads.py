@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +15,8 @@ from bench.workloads.__main__ import main
 from bench.workloads.catalog import catalog, select
 from bench.workloads.chart import draw
 from tests.bench.drawing import drawn
-from tests.support.bench_fields import DOCUMENT, undocumented
+from tests.bench.short_runs import measured
+from tests.support.bench_fields import DOCUMENT
 
 
 def figures(rate: float, cpu_us: float = 100, p99_us: int = 1000, elections: int = 0) -> dict[str, Any]:
@@ -106,15 +104,6 @@ def test_bars_are_sorted_and_logarithmic(report: dict[str, Any]) -> None:
     assert [to_hex(bar.get_facecolor()) for bar in bars] == [BLUE, BLUE, ORANGE]
     eightfold, double, half = (bar.get_window_extent().width for bar in bars)
     assert (eightfold, half) == pytest.approx((3 * double, double))
-
-
-def measured(module: str, directory: Path, *arguments: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", module, "--keys=1000", f"--directory={directory}", *arguments, "--json"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    whole: dict[str, Any] = json.loads(done.stdout)
-    assert not undocumented(whole)
-    return whole
 
 
 @pytest.mark.slow
