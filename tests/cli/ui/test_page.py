@@ -122,7 +122,7 @@ async def test_an_abandoned_scenario_is_undone(browser: Browser, script: Script)
     script.ok("ctl", "ack", "set", "--replicas=1", "--require=zone:2", "--wait-timeout=4s")
 
     def settings() -> str:
-        return script.ok("ctl", "ack", "show").splitlines()[0]
+        return script.run("ctl", "ack", "show").stdout.splitlines()[0]  # it fails while a node is down
 
     async def restored() -> None:
         async with asyncio.timeout(START_S_MAX):

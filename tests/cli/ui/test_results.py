@@ -135,6 +135,7 @@ async def test_the_policy_and_the_logs_after_commands(browser: Browser, script: 
         script.ok("replace", "2")
         await browser.wait(
             "[...document.querySelectorAll('#logs tbody tr')].every((row) => "
-            "new Set([...row.querySelectorAll('.entry.applied .text')].map((text) => text.innerText)).size < 2)"
+            "new Set([...row.querySelectorAll('.entry.applied .text')]"
+            ".map((text) => text.innerText)).size < 2)"
         )
     assert not browser.console
