@@ -1,3 +1,5 @@
+"""The shop's unit tests: an order that is paid, and one that is refused. Run `pytest test_shop.py`."""
+
 import account
 import pytest
 import shop

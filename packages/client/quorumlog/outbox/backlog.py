@@ -98,7 +98,8 @@ async def _survey(database: Database) -> Survey:
 
 async def _read(database: Database) -> Survey:
     [(waiting, oldest, unreadable)] = await database.select(
-        f"SELECT COUNT(*), MIN(created_unix_ms), SUM(CASE WHEN reason <> '' THEN {_IS_UNREADABLE} END)"  # noqa: S608
+        "SELECT COUNT(*), MIN(created_unix_ms),"  # noqa: S608 - constants
+        f" COUNT(CASE WHEN reason <> '' AND url = '{UNREADABLE_URL}' THEN 1 END)"
         " FROM quorumlog_outbox WHERE is_open = 1"
     )
     key = "+message_key" if database.is_sqlite else "message_key"  # by that index, it reads rows at random
@@ -108,7 +109,7 @@ async def _read(database: Database) -> Survey:
     )
     stuck = await _stuck(database, [number for (number,) in firsts[:STUCK_MAX]]) if firsts else []
     age_s = max(0, now_ms() - oldest) / 1000 if waiting else 0.0
-    return Survey(Status(waiting, age_s, stuck), len(firsts) > STUCK_MAX, int(unreadable or 0))
+    return Survey(Status(waiting, age_s, stuck), len(firsts) > STUCK_MAX, unreadable)
 
 
 async def _stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import asyncpg
 import psycopg
 import pytest
@@ -28,6 +30,7 @@ async def is_mistake(source):
     return is_setup_mistake(raised.value)
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # PyMySQL leaves a socket open that it cannot connect
 @ways("postgres", "mariadb")
 async def test_an_outage_is_no_mistake(way, tmp_path):
     def source(**changes):
@@ -37,6 +40,7 @@ async def test_an_outage_is_no_mistake(way, tmp_path):
 
     nowhere = str(tmp_path / "no_server")
     assert not await is_mistake(source(host=nowhere, unix_socket=nowhere, unix_sock=nowhere))
+    gc.collect()
     assert await is_mistake(source(database="typo", dbname="typo", db="typo"))
     assert way.is_mysql or await is_mistake(source(user="typo"))  # that server admits any user
     without_tables = "template1" if way.is_postgres else "mysql"
