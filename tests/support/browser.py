@@ -82,21 +82,30 @@ class Browser:
         number = next(self._ids)
         await self._socket.send_json({"id": number, "method": method, "params": params})
         while True:
-            message = json.loads(await self._socket.receive_str(timeout=2 * WAIT_S_MAX))
+            message = await self._receive()
             if message.get("id") == number:
                 assert "error" not in message, message
                 return message["result"]
-            self._note(message)
 
-    def _note(self, event: dict[str, Any]) -> None:
-        if event["method"] == "Runtime.exceptionThrown":
-            self.console.append(str(event["params"]["exceptionDetails"]))
-        elif event["method"] == "Log.entryAdded":
-            self.console.append(event["params"]["entry"]["text"])
+    async def _receive(self) -> dict[str, Any]:
+        """Return the next response or event, and record the errors of the page."""
+        message = json.loads(await self._socket.receive_str(timeout=2 * WAIT_S_MAX))
+        if message.get("method") == "Runtime.exceptionThrown":
+            self.console.append(str(message["params"]["exceptionDetails"]))
+        elif message.get("method") == "Log.entryAdded":
+            self.console.append(message["params"]["entry"]["text"])
+        return message
 
     async def open(self, url: str) -> None:
         await self.send("Page.navigate", url=url)
         await self.wait("document.readyState === 'complete'")
+
+    async def reload(self) -> None:
+        """Reload the page, and wait until it has loaded. A script that ran meanwhile could be lost."""
+        await self.send("Page.reload")
+        event: dict[str, Any] = {}
+        while event.get("method") != "Page.loadEventFired":
+            event = await self._receive()
 
     async def run(self, script: str) -> Any:
         """Return the value of an expression, or the result of its promise."""

@@ -72,10 +72,7 @@ async def open_view(browser: Browser, view: View) -> str:
 
 
 async def reload(browser: Browser) -> None:
-    await browser.run("window.isOld = true")
-    await browser.send("Page.reload")
-    while await browser.run("Boolean(window.isOld)"):
-        pass
+    await browser.reload()
     await browser.wait("document.querySelector('.node')")
 
 

@@ -138,7 +138,7 @@ async def test_an_abandoned_scenario_is_undone(browser: Browser, script: Script)
         await restored()
 
         await step(browser, "[data-scenario=replica]")
-        await browser.send("Page.reload")
+        await browser.reload()
         await restored()
         assert script.ok("faults").count("no faults") == 3
 

@@ -74,11 +74,9 @@ async def test_an_operator_finds_a_transaction_and_stops_it(browser: Browser) ->
         await browser.wait("document.activeElement.id === 'gid'")
         assert await browser.run("document.activeElement.textContent") == HOSTILE
 
-        await browser.run("window.isOld = true; location.hash = 'tx=order-4711'; location.reload()")
-        await browser.wait(
-            "!window.isOld && document.getElementById('gid') !== null"
-        )  # it needs no token again
-        await browser.wait("document.getElementById('gid').textContent === 'order-4711'")
+        await browser.run("location.hash = 'tx=order-4711'")
+        await browser.reload()  # it needs no token again
+        await browser.wait("document.getElementById('gid')?.textContent === 'order-4711'")
         bars = await browser.run("[...document.querySelectorAll('#lanes .bar')].map((bar) => bar.innerText)")
         assert bars == ["✓", "!", "!", "↻", "n2 took over", "operator: retry"]
         assert (
