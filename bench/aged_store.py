@@ -25,7 +25,7 @@ from coordinator.storage import encoding, packing, tombstones
 from coordinator.storage.records import Stored
 from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Result, Status, Transaction
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.server.reserved import REPAIR_KEY
+from kvstore.server.requests.reserved import REPAIR_KEY
 from kvstore.storage.leveldb import TABLE_SUFFIX
 from tests.support.cluster.cluster import HANG_S, ClusterError, patiently
 

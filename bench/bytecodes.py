@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 from bench import runner
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.server import ApiContext, build_methods
-from kvstore.server.grpc_server import GrpcServer
+from kvstore.server.ports.grpc_server import GrpcServer
 from kvstore.store import Store
 from quorumlog_server.compiled import missing_modules
 from raft import Node, NodeConfig, members_at

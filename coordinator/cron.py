@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from kvstore.text.durations import duration_s
+from quorumlog._text.durations import duration_s
 
 Missed: TypeAlias = Literal["last", "all", "none"]
 """The catch-up policy: which of the missed runs start late."""

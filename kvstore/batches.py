@@ -5,7 +5,7 @@
     WRITES    any puts, deletes and txns of single keys, each with its kind as the first byte
 
 WRITES could carry them all. But the first two are cheaper to apply.
-kvstore.server.write_batches collects the writes of clients, and the coordinator collects its own.
+kvstore.server.requests.write_batches collects the writes of clients, and the coordinator collects its own.
 """
 
 from __future__ import annotations

@@ -12,8 +12,9 @@ To add a kind of command:
 1. Give it the next number in `CommandKind`. Define its message in command.proto, and run proto/generate.
 2. Write its handler, add that to `Interpreter._handlers`, and list its result in kvstore.results.
 3. Propose it with `ApiContext.propose`, which first makes sure that all members know it. From then on the
-   cluster cannot be downgraded (kvstore.server.command_kinds). If no request needs it, but members use it
-   whenever they may, list it in kvstore.tasks.features. A new RPC needs an entry in server/access_rules.py.
+   cluster cannot be downgraded (server/requests/command_kinds.py). If no request needs it, but members
+   use it whenever they may, list it in tasks/features.py. A new RPC needs an entry in
+   server/requests/access_rules.py.
 4. If it changes keys, teach it to the checks before the log, which know only puts, deletes, txns and leases:
    alarms.py, reserved.py and room.py in kvstore.server, and `txn.value_reads`.
 5. Teach it to the readers of the log: quorumlog_server/entry_descriptions.py for `quorumlog wal`, and
@@ -50,7 +51,7 @@ class CommandKind(IntEnum):
     ALARM = 10
     """etcdserverpb.AlarmRequest that activates or deactivates an alarm."""
     OVERLAPPING_TXN = 11
-    """etcdserverpb.TxnRequest that may put a key that it also deletes (kvstore.server.reserved)."""
+    """etcdserverpb.TxnRequest that may put a key that it also deletes (kvstore.server.requests.reserved)."""
     SESSION = 12
     """quorumlogpb.SessionCommand: a command that changes keys, and is applied at most once."""
     WRITES = 13

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 
 logger = logging.getLogger(__name__)
 

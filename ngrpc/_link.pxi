@@ -2,7 +2,7 @@
 
 @cython.nonecheck(True)
 cdef class LinkBase:
-    """The part of ngrpc.link.Link that runs for each message. It calls that class's `begin_call`,
+    """The part of ngrpc.rpc.link.Link that runs for each message. It calls that class's `begin_call`,
     `call_failed`, `end` and `connection_lost`."""
 
     cdef readonly Connection http2

@@ -48,7 +48,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
-from ngrpc.listener import descriptors_max
+from ngrpc.sockets.listener import descriptors_max
 
 MIB: Final = 1024 * 1024
 NO_LIMIT: Final = 2**32

@@ -9,9 +9,9 @@ import socket
 import ssl
 from collections.abc import Callable
 
-from ngrpc.addresses import listening_sockets
-from ngrpc.listener import Listener
 from ngrpc.options import Settings
+from ngrpc.sockets.addresses import listening_sockets
+from ngrpc.sockets.listener import Listener
 
 
 class Ports:

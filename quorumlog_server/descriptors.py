@@ -2,7 +2,7 @@
 
 A member exits if it has no descriptor for the next file of its log. So at the start it takes as many as the
 system grants, and neither clients nor idle connections to the peer port may use the last ones
-(ngrpc.listener).
+(ngrpc.sockets.listener).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import resource
 from typing import Final
 
-from ngrpc.listener import descriptors_max
+from ngrpc.sockets.listener import descriptors_max
 
 logger = logging.getLogger("quorumlog.serve")
 

@@ -16,7 +16,7 @@ from kvstore.commands import KIND_BYTES, CommandKind
 from kvstore.key_ranges import prefix_range
 from kvstore.pb import command_pb2, rpc_pb2
 from kvstore.pb.auth_state_pb2 import AuthCommand
-from kvstore.printable import abbreviated, printable
+from quorumlog._text.printable import abbreviated, printable
 from raft import LogEntry, Membership
 
 KEY_BYTES_MAX: Final = 60

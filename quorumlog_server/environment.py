@@ -13,7 +13,7 @@ import unicodedata
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
-from kvstore.text.words import unquoted
+from quorumlog._text.words import unquoted
 
 ENV_PREFIX: Final = "QUORUMLOG_"
 

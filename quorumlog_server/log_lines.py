@@ -6,7 +6,7 @@ import logging
 import sys
 from typing import Final
 
-from kvstore.printable import printable_lines
+from quorumlog._text.printable import printable_lines
 
 _FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s"
 _TIME_FORMAT: Final = "%Y-%m-%dT%H:%M:%S"

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 from coordinator.api.messages import Request
 from coordinator.errors import Forbidden, NoTokenFile, Unauthenticated
 from coordinator.scope import UNBOUND, Scope
-from kvstore.text.words import unquoted
+from quorumlog._text.words import unquoted
 
 _HOST: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](:\d*)?|(?P<name>[^:\[\]]+)(:\d*)?")
 

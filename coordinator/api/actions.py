@@ -21,9 +21,9 @@ from coordinator.operators import Operator
 from coordinator.scope import Scope
 from coordinator.transaction import CallKey
 from coordinator.workflows.actions import Actions
-from kvstore.text.files import decoded
 from quorumlog._protocol.commands import read_name
 from quorumlog._protocol.limits import EVENT_NAME_CHARACTERS_MAX, REASON_CHARACTERS_MAX
+from quorumlog._text.files import decoded
 
 
 class WorkflowActions:

@@ -16,8 +16,8 @@ from coordinator.api.answers import status_of
 from coordinator.api.messages import Request
 from coordinator.api.params import Params
 from coordinator.errors import BadRequest, CoordinatorError
-from kvstore.printable import printable
 from quorumlog._protocol.redaction import redact
+from quorumlog._text.printable import printable
 
 logger = logging.getLogger("quorumlog.audit")
 

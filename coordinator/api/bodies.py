@@ -24,7 +24,6 @@ from coordinator.models import MODELS
 from coordinator.models.orders import Cycle, simplified
 from coordinator.participants.protocol import check_query, is_json_rpc
 from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
-from kvstore.text.words import plain
 from quorumlog._protocol import fingerprints
 from quorumlog._protocol.commands import read_gid as read_gid
 from quorumlog._protocol.commands import read_tags
@@ -33,6 +32,7 @@ from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
 from quorumlog._protocol.payload_digests import calls_of_steps, read_digest
 from quorumlog._protocol.payloads import Payload, read_payload, write_payload
+from quorumlog._text.words import plain
 
 STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048

@@ -22,7 +22,7 @@ from coordinator.storage.queries import Query
 from coordinator.storage.topics import Topic
 from coordinator.transaction import Transaction
 from coordinator.workflows.inspection import as_shown, is_hidden
-from kvstore.text.words import plain
+from quorumlog._text.words import plain
 
 PAGE_MAX: Final = 1_000
 TIME_MAX: Final = 10**15

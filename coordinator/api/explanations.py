@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from coordinator.api.step_states import SKIPPED, SKIPPED_OR_DONE, Step
-from coordinator.causes import failing_step
+from coordinator.attention.causes import failing_step
 from coordinator.coordinator import why_irreversible
 from coordinator.models import MODELS
 from coordinator.models.workflow import NEVER

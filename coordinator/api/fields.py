@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from coordinator.errors import BadRequest
-from kvstore.text.files import decoded
 from quorumlog._protocol import fields
 from quorumlog._protocol.fields import Fields as Fields
+from quorumlog._text.files import decoded
 
 
 def parse(text: str | bytes, where: str) -> object:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from coordinator import grpc_steps, payloads
+from coordinator import payloads
 from coordinator.api import bodies
 from coordinator.api.fields import Fields, parse_object
 from coordinator.api.spelling import misspelt_fields
 from coordinator.errors import BadRequest
 from coordinator.models.orders import sequential, steps_before
+from coordinator.operations import grpc_steps
 from coordinator.participants.allowed import parse_participant_url
 from coordinator.transaction import Options, Transaction
 from quorumlog._protocol.headers import size_problem

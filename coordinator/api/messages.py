@@ -10,9 +10,9 @@ from coordinator.api.fields import Fields
 from coordinator.api.patience import Patience
 from coordinator.errors import CoordinatorError, Denied
 from coordinator.scope import UNBOUND, Scope
-from ngrpc import http_messages
-from ngrpc.http_messages import JSON as JSON
-from ngrpc.http_messages import Response as Response
+from ngrpc.http_server import messages as http_messages
+from ngrpc.http_server.messages import JSON as JSON
+from ngrpc.http_server.messages import Response as Response
 
 
 @dataclass(slots=True, eq=False)

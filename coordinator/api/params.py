@@ -10,9 +10,9 @@ from urllib.parse import parse_qs
 
 from coordinator.api.messages import Request
 from coordinator.errors import BadRequest
-from kvstore.text.durations import duration_s
-from kvstore.text.times import time
-from kvstore.text.words import plain
+from quorumlog._text.durations import duration_s
+from quorumlog._text.times import time
+from quorumlog._text.words import plain
 
 T = TypeVar("T")
 

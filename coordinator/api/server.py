@@ -11,8 +11,8 @@ from coordinator.api.answers import InternalError, TooLarge, answer_error
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.errors import BadRequest, CoordinatorError, TooMany
-from ngrpc.http_messages import HttpError
 from ngrpc.http_server import HttpServer, HttpSettings
+from ngrpc.http_server.messages import HttpError
 
 BODIES_BYTES_MAX: Final = 256 << 20
 """The limit for the bodies of all requests in flight. The Raft node lives in the same process."""

@@ -71,7 +71,7 @@ def _state(transaction: Transaction, key: CallKey, repairs: set[str]) -> str:
 
 
 def _how_ended(transaction: Transaction, key: CallKey) -> str:
-    """Return the state of a call that counts as done, from the traces that `coordinator.repairs` leaves."""
+    """Return the state of a call that counts as done, from the traces that an operator's repair leaves."""
     call = transaction.call(key)
     if call.has_run:
         return "done"

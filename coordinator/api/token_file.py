@@ -19,8 +19,8 @@ from urllib.parse import unquote
 
 from coordinator.api.access import Role, Token
 from coordinator.scope import SERVICE_CHARACTERS_MAX, Scope
-from kvstore.text.files import decoded
-from kvstore.text.words import unquoted
+from quorumlog._text.files import decoded
+from quorumlog._text.words import unquoted
 
 logger = logging.getLogger(__name__)
 

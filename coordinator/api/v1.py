@@ -22,8 +22,8 @@ from coordinator.api.searches import FILTERS, accepts_short_pages, find_all, rea
 from coordinator.api.service_view import ServiceView
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, NotFound, Unavailable, Unreadable
+from coordinator.operations.repairs import REPAIRS
 from coordinator.participants.protocol import check_query
-from coordinator.repairs import REPAIRS
 from coordinator.scope import Scope
 from coordinator.storage import workflows
 from coordinator.storage.queries import Query

@@ -11,11 +11,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from coordinator.dependencies import Dependencies
 from coordinator.execution import redeliveries
 from coordinator.participants import Answer, Request, Slot, address_of
 from coordinator.participants.target import parse_url
 from coordinator.payloads import MissingResult, fill_in_results
-from coordinator.tools import Tools
 from coordinator.transaction import CallKey, Result, Transaction
 from quorumlog._protocol.answers import NEVER_CAME
 from quorumlog._protocol.payload_digests import branch_digest
@@ -84,7 +84,7 @@ class _Call(NamedTuple):
 class Calls:
     """The calls in flight of one transaction."""
 
-    def __init__(self, tools: Tools, epoch: Epoch, notify: Callable[[], None]) -> None:
+    def __init__(self, tools: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
         """`notify` is called whenever a call has ended."""
         self._tools = tools
         self._epoch = epoch

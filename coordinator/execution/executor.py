@@ -10,6 +10,7 @@ import logging
 from contextlib import suppress
 from typing import Final
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.calls import EpochLost
 from coordinator.execution.membership import HeldEpoch, Membership
@@ -20,7 +21,6 @@ from coordinator.migrations import model_index
 from coordinator.storage import encoding
 from coordinator.storage.kv import KVUnavailable
 from coordinator.storage.records import Stored
-from coordinator.tools import Tools
 from coordinator.transaction import Transaction, TransactionOutcome
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,9 @@ BUG_BACKOFF_MS: Final = 30_000
 
 
 class Executor:
-    def __init__(self, timers: TimerQueue, tools: Tools, membership: Membership, retention_s: int) -> None:
+    def __init__(
+        self, timers: TimerQueue, tools: Dependencies, membership: Membership, retention_s: int
+    ) -> None:
         """`retention_s`: how long finished transactions are kept."""
         self._loop = asyncio.get_running_loop()
         self._timers = timers

@@ -12,11 +12,11 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from coordinator.dependencies import Dependencies
 from coordinator.execution.membership import Membership
 from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S
 from coordinator.storage import keys
 from coordinator.storage.kv import KVUnavailable, prefix_end
-from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 SCANS_MISSED: Final = 2
@@ -25,7 +25,7 @@ BACKOFF_S_MAX: Final = 3_600.0
 """What cannot be removed, such as a damaged record, stays overdue. It must not keep the cluster busy."""
 
 
-async def watch_removals(tools: Tools, membership: Membership, retention_s: int) -> None:
+async def watch_removals(tools: Dependencies, membership: Membership, retention_s: int) -> None:
     """Wake the executors whenever a removal is overdue, until cancelled."""
     pause_s = interval_s = min(SCAN_INTERVAL_S, max(retention_s, 1))
     grace_ms = round(SCANS_MISSED * interval_s * 1000)
@@ -39,7 +39,7 @@ async def watch_removals(tools: Tools, membership: Membership, retention_s: int)
                 pause_s = min(2 * last_s, BACKOFF_S_MAX)
 
 
-async def _is_overdue(tools: Tools, retention_ms: int, grace_ms: int) -> bool:
+async def _is_overdue(tools: Dependencies, retention_ms: int, grace_ms: int) -> bool:
     """Return whether a transaction should have been removed, or an id forgotten, `grace_ms` ago."""
     latest = max(tools.unix_ms() - retention_ms - grace_ms, 0)
     for index in (keys.status_prefix(status) for status in Status if status.is_final):

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import try_write, write_all
 from coordinator.execution.calls import Epoch
@@ -21,7 +22,6 @@ from coordinator.storage.kv import KV
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import deleting_write, removal_write
 from coordinator.storage.tombstones import SEGMENT_BYTES_MAX, SEGMENT_IDS_MAX, Bucket
-from coordinator.tools import Tools
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class _Removal(NamedTuple):
         return self.stored.transaction.gid
 
 
-async def remove(tools: Tools, finished: Iterable[Stored], epoch: Epoch | None = None) -> int:
+async def remove(tools: Dependencies, finished: Iterable[Stored], epoch: Epoch | None = None) -> int:
     """Remove transactions, as `records.read` has returned them, and return how many are gone.
 
     Those that are unfinished, damaged or changed since are left alone. An executor passes its `epoch`.
@@ -63,7 +63,7 @@ async def remove(tools: Tools, finished: Iterable[Stored], epoch: Epoch | None =
     return count + await _remove(tools, removals, epoch) if removals else count
 
 
-async def _remove(tools: Tools, removals: Sequence[_Removal], epoch: Epoch | None) -> int:
+async def _remove(tools: Dependencies, removals: Sequence[_Removal], epoch: Epoch | None) -> int:
     kv, forget_ms = tools.kv, tools.clock.steady.now() + tools.id_retention_s * 1000
     if await format_record.is_packed(kv):
         count, rejected = await _move_to_segments(tools, removals, forget_ms, epoch)
@@ -86,7 +86,7 @@ async def _remove(tools: Tools, removals: Sequence[_Removal], epoch: Epoch | Non
 
 
 async def _move_to_segments(
-    tools: Tools, removals: Sequence[_Removal], forget_ms: int, epoch: Epoch | None
+    tools: Dependencies, removals: Sequence[_Removal], forget_ms: int, epoch: Epoch | None
 ) -> tuple[int, list[_Removal]]:
     """Return how many transactions were removed, and those whose writes the store has rejected."""
     kv, reader = tools.kv, tombstones.Reader(tools.kv)

@@ -4,7 +4,7 @@
     removed      a tombstone keeps the id and the outcome for a further period, to answer late retries
     forgotten    the tombstone is deleted, and the id can be used again
 
-The primary executor does this. The steady clock (`coordinator.steady_clock`) decides when, so a jump of a
+The primary executor does this. The steady clock (`clocks/steady_clock.py`) decides when, so a jump of a
 wall clock removes nothing early. The wall clock only finds the candidates: the indexes are in Unix time.
 
 The index of finished transactions is ordered by creation time, and most finish soon after they are created.
@@ -19,6 +19,7 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import try_write, write_all
 from coordinator.execution.calls import Epoch
@@ -29,7 +30,6 @@ from coordinator.storage.kv import Item, KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import forgetting_write
 from coordinator.storage.tombstones import SEGMENTS_BATCH
-from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ REMOVAL_BATCH: Final = 16 * tombstones.SEGMENT_IDS_MAX
 YIELD_S: Final = 0.005
 
 
-async def remove_old(tools: Tools, epoch: Epoch, retention_s: int) -> None:
+async def remove_old(tools: Dependencies, epoch: Epoch, retention_s: int) -> None:
     """Remove old transactions until the epoch is lost."""
     retention = _Retention(tools, epoch, retention_s * 1000)
     while not epoch.is_lost:
@@ -60,7 +60,7 @@ async def remove_old(tools: Tools, epoch: Epoch, retention_s: int) -> None:
 
 
 class _Retention:
-    def __init__(self, tools: Tools, epoch: Epoch, retention_ms: int) -> None:
+    def __init__(self, tools: Dependencies, epoch: Epoch, retention_ms: int) -> None:
         self._tools = tools
         self._retention_ms = retention_ms
         self._epoch = epoch

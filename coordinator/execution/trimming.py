@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
 from coordinator.migrations.records import survives_trimming
@@ -30,7 +31,6 @@ from coordinator.storage.children import Parents
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
 from coordinator.storage.removal import trimmed_range
 from coordinator.storage.tombstones import SEGMENTS_BATCH
-from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ PAUSE_S_MAX: Final = 60.0
 
 class Trimmer:
     def __init__(
-        self, tools: Tools, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
+        self, tools: Dependencies, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
     ) -> None:
         """`is_needed` returns whether the store is full, and transactions are not paused."""
         self._kv = tools.kv

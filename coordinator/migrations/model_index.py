@@ -11,6 +11,7 @@ import asyncio
 import logging
 from typing import Final
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import write_all
 from coordinator.execution.calls import Epoch
@@ -18,7 +19,6 @@ from coordinator.models import MODELS
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, UnionCursor
 from coordinator.storage.kv import KV, KVUnavailable, Write
-from coordinator.tools import Tools
 from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ BATCH: Final = 64
 _PREFIXES: Final = [keys.model_prefix(model) for model in MODELS]
 
 
-async def complete(tools: Tools, epoch: Epoch) -> None:
+async def complete(tools: Dependencies, epoch: Epoch) -> None:
     """Repair the model index, unless it is known to be complete."""
     kv = tools.kv
     while not epoch.is_lost:

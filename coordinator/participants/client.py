@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from coordinator.clocks.timeouts import Timeout, Timeouts
 from coordinator.participants import grpc_protocol
 from coordinator.participants.allowed import AllowList
 from coordinator.participants.channels import Channels
@@ -25,7 +26,6 @@ from coordinator.participants.protocol import (
 from coordinator.participants.retry_after import parse_retry_after
 from coordinator.participants.services import Find, Services, find_none
 from coordinator.participants.target import Address, Target, parse_url
-from coordinator.timeouts import Timeout, Timeouts
 from coordinator.transaction import Result
 from quorumlog._protocol.answers import UNCLEAR_ADVICE
 from quorumlog._protocol.redaction import redact, secrets_of

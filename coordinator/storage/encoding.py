@@ -25,8 +25,8 @@ from typing import Any, Final
 
 import orjson
 
+from coordinator.clocks.steady_clock import Reading
 from coordinator.migrations import records as old_records
-from coordinator.steady_clock import Reading
 from coordinator.storage.kv import Item
 from coordinator.storage.packing import MAGIC
 from coordinator.transaction import (

@@ -75,7 +75,7 @@ class Page:
 
 class Attention(RangeReader, Protocol):
     """The index of all transactions that need an operator. The stored index lacks those that wait for a
-    failing participant (`coordinator.attention`)."""
+    failing participant (`coordinator.attention.detection`)."""
 
     def why(self, transaction: Transaction) -> str: ...
 

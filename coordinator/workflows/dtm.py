@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import AlreadyDecided, Conflict, Denied
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, keys, workflows
 from coordinator.storage.kv import Write
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Outcome, Step
-from coordinator.tools import Tools
 from coordinator.transaction import CallKey, Status, Transaction
 
 
@@ -27,7 +27,7 @@ class DtmRequests:
 
     def __init__(
         self,
-        tools: Tools,
+        tools: Dependencies,
         *,
         write: Callable[[Write], Awaitable[int | None]],
         existing: Callable[[str], Awaitable[Stored]],

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice
 from typing import Final
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import TooMany
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write
-from coordinator.tools import Tools
 from coordinator.workflows.index import Index, Service, recent_starts
 
 SERVICES_MAX: Final = 1_000
@@ -32,7 +32,7 @@ class Quotas:
 
     def __init__(
         self,
-        tools: Tools,
+        tools: Dependencies,
         index: Index,
         *,
         scheduled: Callable[[], Collection[str]],

@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import CoordinatorError, Unreadable
 from coordinator.execution import bulk
 from coordinator.storage import workflows
 from coordinator.storage.kv import Write, together
 from coordinator.storage.workflows import Queue
-from coordinator.tools import Tools
 from coordinator.workflows.index import Index, free_slots, recent_starts
 from quorumlog._protocol import machine
 from quorumlog._protocol.state import Run
@@ -45,7 +45,9 @@ class _Line:
 
 
 class Slots:
-    def __init__(self, tools: Tools, index: Index, write: Callable[[Write], Awaitable[int | None]]) -> None:
+    def __init__(
+        self, tools: Dependencies, index: Index, write: Callable[[Write], Awaitable[int | None]]
+    ) -> None:
         self._tools = tools
         self._index = index
         self._write = write

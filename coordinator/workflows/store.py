@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from coordinator.dependencies import Dependencies
 from coordinator.errors import CoordinatorError
 from coordinator.migrations.journals import conversion
 from coordinator.models.workflow import NEVER
@@ -15,7 +16,6 @@ from coordinator.storage import encoding, workflows
 from coordinator.storage.kv import Write, together
 from coordinator.storage.records import Stored
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.tools import Tools
 from coordinator.transaction import Status, Transaction
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.slots import Slots
@@ -56,7 +56,7 @@ class WorkflowStore:
 
     def __init__(
         self,
-        tools: Tools,
+        tools: Dependencies,
         write: Callable[[Write], Awaitable[int | None]],
         refusal: Callable[[], CoordinatorError | None],
         quotas: Quotas,

@@ -1,4 +1,4 @@
-"""Users, roles and permissions, by etcd's rules. `kvstore.server.access` applies them to requests.
+"""Users, roles and permissions, by etcd's rules. `kvstore.server.requests.access` applies them to requests.
 
     state.py        the users and roles at one point in the log
     commands.py     how a command of the log changes them

@@ -30,7 +30,7 @@ from kvstore.checking.history import (
     Watch,
     is_final_read,
 )
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 
 DATA_CHARACTERS_MAX: Final = 40
 TEXT_CHARACTERS_MAX: Final = 400

@@ -43,7 +43,7 @@ from kvstore.checking.history import (
     Watch,
 )
 from kvstore.checking.json_fields import Fault, Fields
-from kvstore.text.files import parse, utf8_lines
+from quorumlog._text.files import parse, utf8_lines
 
 FORMAT: Final = "quorumlog-history"
 VERSION: Final = 1

@@ -7,7 +7,7 @@ import json
 from kvstore.checking.acknowledged import State
 from kvstore.checking.history import Kv
 from kvstore.checking.json_fields import Fault, Fields
-from kvstore.text.files import decoded, parse
+from quorumlog._text.files import decoded, parse
 
 
 class StateUnreadable(ValueError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.text.words import plain, split_list
+from quorumlog._text.words import plain, split_list
 
 DEFAULT_PORT_HINT = 2379
 TLS_PREFIX = "https://"

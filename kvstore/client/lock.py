@@ -35,7 +35,7 @@ from kvstore.client.operations import Compare, Delete, Put, Range, Txn, prefix_r
 from kvstore.client.prefix_cache import states
 from kvstore.client.results import KeyValue, RangeResult, TxnResult
 from kvstore.client.watch import HistoryCompacted
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 
 
 class LockTimeout(Unavailable):

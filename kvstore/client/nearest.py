@@ -20,7 +20,7 @@ from kvstore.client.connection import STATUS, Connection, Deadline, NoConnection
 from kvstore.client.errors import FUTURE_REVISION_TEXT, ClientError, RequestRefused
 from kvstore.client.watchdog import SILENCE_S
 from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
-from ngrpc.racing import first_success
+from ngrpc.sockets.racing import first_success
 
 CHECK_INTERVAL_S: Final = 10.0
 """The time between two checks, and from a failover to the first."""

@@ -20,7 +20,7 @@ from typing import Final
 
 import ngrpc
 from kvstore.client.connection import Connection, Deadline
-from ngrpc.racing import first_success
+from ngrpc.sockets.racing import first_success
 
 SILENCE_S: Final = 0.5
 """A connection is probed if calls wait on it, and none was answered for this long."""

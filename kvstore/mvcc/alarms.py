@@ -1,4 +1,4 @@
-"""The alarms that clients have activated, as one record of the state. kvstore.server.alarms enforces them."""
+"""The alarms that clients have activated, as one record of the state. The server enforces them."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ from kvstore.errors import ApiError
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb.command_pb2 import FormatCommand
 from kvstore.replica import propose_own
-from kvstore.server.command_kinds import can_allow, started_members
-from kvstore.server.context import ApiContext
+from kvstore.server.requests.command_kinds import can_allow, started_members
+from kvstore.server.requests.context import ApiContext
 from kvstore.snapshots import queries
 from kvstore.storage.errors import StateError
 from kvstore.storage.footprint import Estimate

@@ -35,11 +35,11 @@ from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.replica import propose_own
-from kvstore.server.command_kinds import unaware_members
+from kvstore.server.requests.command_kinds import unaware_members
 from raft import AcksMissing, RaftError
 
 if TYPE_CHECKING:
-    from kvstore.server.context import ApiContext
+    from kvstore.server.requests.context import ApiContext
 
 logger = logging.getLogger(__name__)
 

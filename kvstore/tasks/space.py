@@ -8,7 +8,7 @@ is committed, or the states would differ.
                 low, it also publishes how much is left
     refused     by every member while it is short itself, or is connected to one that is. A member that is
                 down fills no disk, and must not keep the others from writing. Before that, requests
-                reserve space, so that those in flight fit (kvstore.server.room)
+                reserve space, so that those in flight fit (kvstore.server.requests.disk_admission)
 
 A disk has one threshold, the reserve. The last requests before it may overshoot it a little. If they had to
 fit above it, they would be refused while no member is short, and none would ever become so.
@@ -18,7 +18,7 @@ room in a field that limits no write. Once it is short, it publishes that in the
 serving* (ADR 0043). The log orders these records, so a majority never stops serving.
 
 Garbage refuses no write (ADR 0039). The store learns how much room is left, and collects accordingly. The
-quota counts only what is in use. On a disk, writes wait for the collection (kvstore.server.room), and no
+quota counts only what is in use. On a disk, writes wait for the collection (disk_admission.py), and no
 shortage begins meanwhile. But no write waits for a member that can stop serving. So that one does so all the
 same, once half of its reserve is gone.
 
@@ -37,9 +37,9 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
-from kvstore.server.context import ApiContext
-from kvstore.server.published import change_published
-from kvstore.server.room import DISK_BYTES_PER_BYTE, Limit, Shortage, reason
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, Limit, Shortage, reason
+from kvstore.server.services.published import change_published
 from kvstore.storage.errors import StateError
 from kvstore.storage.usage import Usage
 

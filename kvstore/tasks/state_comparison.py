@@ -7,7 +7,7 @@ hashed    Each member publishes that it has begun, and then its hash, in the rec
 judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
           exits, and its next start rebuilds the state. If there is no majority, and the members that are
           still hashing cannot make one, nobody can tell which state is right, and all report that.
-alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes (kvstore.server.alarms).
+alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes.
           It lasts while the next comparison runs, and comparisons are repeated until it ends.
 """
 
@@ -22,9 +22,9 @@ from typing import Final
 from kvstore.errors import ApiError
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
-from kvstore.server.context import ApiContext
-from kvstore.server.differences import UNFINISHED, Differences, differences, is_unfinished
-from kvstore.server.published import change_published
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.services.differences import UNFINISHED, Differences, differences, is_unfinished
+from kvstore.server.services.published import change_published
 from kvstore.storage.errors import StateError
 
 logger = logging.getLogger(__name__)

@@ -6,5 +6,5 @@
     stream.py    the watches of one client, and the replies that are queued for it
     hub.py       delivers changes to watches: from memory, or from history. Read it first
 
-kvstore.server.watch speaks etcd's protocol on top of this.
+kvstore.server.services.watch speaks etcd's protocol on top of this.
 """

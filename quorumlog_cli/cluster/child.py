@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from ngrpc.forks import close_on_fork
+from ngrpc.sockets.forks import close_on_fork
 
 _GUARD: Final = Path(__file__).with_name("die_with_parent.py")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from kvstore.text.words import split_list
+from quorumlog._text.words import split_list
 from quorumlog_cli.cluster.names import no_such_node, node_called
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.numbering import SIZE_MAX

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.cluster import faults, stale
 from quorumlog_cli.cluster.launch import last_log_lines, launch
 from quorumlog_cli.cluster.node import ClusterError, Node, State

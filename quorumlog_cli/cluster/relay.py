@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import socket
 
-from ngrpc.forks import close_socket_on_fork
+from ngrpc.sockets.forks import close_socket_on_fork
 
 
 class Splice:

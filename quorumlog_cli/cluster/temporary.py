@@ -12,7 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from ngrpc.forks import close_socket_on_fork
+from ngrpc.sockets.forks import close_socket_on_fork
 from quorumlog_cli.cluster import disk, probe
 from quorumlog_cli.cluster.child import start_child
 from quorumlog_cli.cluster.launch import serve_command

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.text.words import plain, split_list, split_pair
+from quorumlog._text.words import plain, split_list, split_pair
 from quorumlog_cli.commands.members import find_member
 from quorumlog_cli.console.ack_options import replicas
 from quorumlog_cli.console.arguments import add_command, count, duration_s, word

@@ -8,7 +8,7 @@ import sys
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from ngrpc.tls import channel_credentials
+from ngrpc.tls.credentials import channel_credentials
 from quorumlog_cli.commands.wal import inspect
 from quorumlog_cli.console.arguments import add_command, tls_files
 from quorumlog_cli.console.exits import Exit, UsageError, complain

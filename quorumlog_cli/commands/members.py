@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.text.words import split_list
+from quorumlog._text.words import split_list
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.arguments import add_command, word
 from quorumlog_cli.console.exits import Exit, UsageError

@@ -15,7 +15,7 @@ import argparse
 import re
 from typing import TYPE_CHECKING, Final, cast
 
-from kvstore.text.words import split_list
+from quorumlog._text.words import split_list
 from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
 from quorumlog_cli.console.login import wants_login
 
@@ -44,7 +44,7 @@ def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeRe
     from google.protobuf.message import DecodeError
 
     from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-    from ngrpc.one_call import one_call
+    from ngrpc.rpc.one_call import one_call
 
     is_serializable = args.consistency == "s"
     request = RangeRequest(

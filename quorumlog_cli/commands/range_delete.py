@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
-from kvstore.printable import abbreviated
+from quorumlog._text.printable import abbreviated
 from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE, TLS_OPTIONS, tls_files, to_bytes
 from quorumlog_cli.console.exits import complain
 from quorumlog_cli.console.login import wants_login

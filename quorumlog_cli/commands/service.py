@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
-from kvstore.text.words import split_pair
+from quorumlog._text.words import split_pair
 from quorumlog_cli.commands.program import Interrupts, check_program
 from quorumlog_cli.console.arguments import add_command, whole_seconds
 from quorumlog_cli.console.exits import Exit, UsageError, complain

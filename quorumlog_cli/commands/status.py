@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, complain

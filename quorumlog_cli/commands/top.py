@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.commands.doctor import tls_context
 from quorumlog_cli.commands.status import role, size_text
 from quorumlog_cli.console.arguments import add_command, duration_s

@@ -18,8 +18,8 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from kvstore.text.autocorrect import quoted_meant
-from kvstore.text.files import utf8
+from quorumlog._text.autocorrect import quoted_meant
+from quorumlog._text.files import utf8
 from quorumlog_cli.commands import kv
 from quorumlog_cli.console.arguments import OperationParser, to_bytes
 from quorumlog_cli.console.exits import UsageError

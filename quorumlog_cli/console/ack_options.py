@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from kvstore.text.words import plain
+from quorumlog._text.words import plain
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.arguments import duration_s, word
 from quorumlog_cli.console.exits import UsageError, complain

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, Final, NoReturn
 
-from kvstore.text import durations
-from kvstore.text.autocorrect import option_meant, quoted_meant
-from kvstore.text.words import plain
+from quorumlog._text import durations
+from quorumlog._text.autocorrect import option_meant, quoted_meant
+from quorumlog._text.words import plain
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options
 from quorumlog_cli.console.output import FORMATS

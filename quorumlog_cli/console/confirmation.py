@@ -6,7 +6,7 @@ import argparse
 import sys
 from collections.abc import Iterable
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 
 

@@ -12,7 +12,7 @@ import sys
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 
 if TYPE_CHECKING:
     from kvstore.client import ClientError

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 
 _TEXT_CHARACTERS_MAX: Final = 300
 """Participants may answer with whole pages. JSON output shows them completely."""

@@ -75,7 +75,7 @@ def user_name(args: argparse.Namespace, certificate: str) -> str:
 
 
 def _common_name(certificate: str) -> str:
-    from ngrpc.expiry import from_pem
+    from ngrpc.tls.expiry import from_pem
 
     if not os.path.isfile(certificate):  # opening a pipe could block
         return ""
@@ -118,7 +118,7 @@ def _password(args: argparse.Namespace, user: str) -> str:
 
 
 def _first_line(path: str) -> str:
-    from kvstore.text.files import decoded
+    from quorumlog._text.files import decoded
 
     try:
         with open(path, "rb") as file:
@@ -139,7 +139,7 @@ def _prompt(user: str) -> str:
     """Ask on the terminal, so that standard input stays free for a value."""
     from getpass import getpass
 
-    from kvstore.printable import printable
+    from quorumlog._text.printable import printable
 
     if any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         with suppress(EOFError, UnicodeError):

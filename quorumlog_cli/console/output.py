@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from kvstore.printable import printable, printable_json, printable_lines
+from quorumlog._text.printable import printable, printable_json, printable_lines
 from quorumlog_cli.console.exits import drop_output
 
 if TYPE_CHECKING:

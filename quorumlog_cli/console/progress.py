@@ -6,7 +6,7 @@ import sys
 import time
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 
 _REDRAW_INTERVAL_S: Final = 0.2
 _BAR_COLUMNS: Final = 30

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from kvstore.text import typos
+from quorumlog._text import typos
 
 _OTHER_WORDS: Final = {
     "delete": ("del", "remove"),

@@ -1,4 +1,4 @@
-"""Diagnoses the ack policy, from what a member reports about it (kvstore.server.ack_status)."""
+"""Diagnoses the ack policy, from what a member reports about it (kvstore.server.services.ack_status)."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from ngrpc.expiry import Certificate, first_to_expire, from_pem
+from ngrpc.tls.expiry import Certificate, first_to_expire, from_pem
 from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Authority, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.metrics import samples

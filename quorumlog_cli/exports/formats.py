@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import orjson
 
-from kvstore.printable import printable_json
+from quorumlog._text.printable import printable_json
 from quorumlog_cli.console import text_json
 from quorumlog_cli.console.format import short
 from quorumlog_cli.console.typos import did_you_mean

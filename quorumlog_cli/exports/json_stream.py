@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Final
 
-from kvstore.text.autocorrect import quoted_meant
+from quorumlog._text.autocorrect import quoted_meant
 
 PIECE_BYTES: Final = 256 * 1024
 

@@ -15,7 +15,7 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from kvstore.pb import rpc_pb2
-from ngrpc.grpcio_loops import ignore_poller_errors
+from ngrpc.fallback.grpcio_loops import ignore_poller_errors
 
 Reply = TypeVar("Reply", bound=Message)
 

@@ -311,7 +311,7 @@ def _take_messages(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
         del buffer[:end]
         body = content[_GRPC_PREFIX_BYTES:]
         if content[0]:
-            with suppress(zlib.error):  # not ngrpc.compression, which needs the compiled modules
+            with suppress(zlib.error):  # not ngrpc.rpc.compression, which needs the compiled modules
                 body = zlib.decompressobj(_GZIP_OR_DEFLATE).decompress(body, MESSAGE_BYTES_MAX)
         yield content, body
 

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 import aiohttp
 from aiohttp import web
 
-from ngrpc.forks import close_socket_on_fork
+from ngrpc.sockets.forks import close_socket_on_fork
 from quorumlog_cli.testing.calls import Call, Reply
 from quorumlog_cli.testing.exchanges import Interceptor
 

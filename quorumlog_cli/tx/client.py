@@ -23,7 +23,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
-from kvstore.text.words import split_list
+from quorumlog._text.words import split_list
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import duration, short

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
-from kvstore.printable import printable
 from quorumlog._protocol import grpc_calls
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import duration, parse_time, short, until
 from quorumlog_cli.tx.client import Json
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx import workflow_story
 from quorumlog_cli.tx.client import Json

@@ -13,7 +13,7 @@ from datetime import datetime
 from itertools import groupby
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import clock, columns, duration, parse_time, short, until
 from quorumlog_cli.tx.client import Json
 

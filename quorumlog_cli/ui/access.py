@@ -15,7 +15,7 @@ from typing import Final
 
 from kvstore.client import Client, ClientError, RequestRefused
 from kvstore.key_ranges import prefix_range
-from ngrpc.http_messages import HttpError, Request
+from ngrpc.http_server.messages import HttpError, Request
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.exits import login_hint
 from quorumlog_cli.ui.language import Text

@@ -17,7 +17,7 @@ from typing import Final, TypeAlias, TypeVar
 import orjson
 
 from coordinator import page
-from ngrpc.http_messages import HttpError, Request, Response
+from ngrpc.http_server.messages import HttpError, Request, Response
 from quorumlog import TransactionError
 from quorumlog_cli.cluster.names import no_such_node
 from quorumlog_cli.cluster.node import ClusterError, Node

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from subprocess import PIPE, STDOUT
 
-from kvstore.printable import printable_lines
+from quorumlog._text.printable import printable_lines
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE
 from quorumlog_cli.cluster.record import Cluster

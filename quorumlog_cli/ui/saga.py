@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack, suppress
 from functools import cache
 from typing import Any, Final
 
-from kvstore.text.words import plain
 from quorumlog import Coordinator
+from quorumlog._text.words import plain
 from quorumlog.initiator import TOKEN_VARIABLE
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.ports import port_block

@@ -21,7 +21,7 @@ from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import Final
 
-from ngrpc.http_messages import HttpError
+from ngrpc.http_server.messages import HttpError
 from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.console.exits import complain

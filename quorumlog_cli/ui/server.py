@@ -9,8 +9,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from coordinator import page
-from ngrpc.http_messages import HttpError, Request
 from ngrpc.http_server import HttpServer, HttpSettings
+from ngrpc.http_server.messages import HttpError, Request
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.signals import on_interrupt

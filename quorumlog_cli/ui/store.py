@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.client import Client, ClientError, KeyValue, PolicyUnmet, RangeResult
 from kvstore.key_ranges import prefix_range
-from kvstore.printable import abbreviated
+from quorumlog._text.printable import abbreviated
 from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster

@@ -3,7 +3,7 @@
     files.py       the stored format
     catalog.py     tells the archives in a directory apart, and finds the newest
     writer.py      appends to an archive, recovers it after a crash, and deletes old files
-    archiver.py    fetches the log and the bases from a cluster (kvstore.server.archive)
+    archiver.py    fetches the log and the bases from a cluster (kvstore.server.services.archive)
     survey.py      verifies an archive, and finds the moments that it can restore
     replay.py      rebuilds the state of such a moment, and saves it as a backup
 

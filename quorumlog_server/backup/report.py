@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvstore.pb.ack_pb2 import Recovery
-from kvstore.server.ack_status import policy_flags
+from kvstore.server.services.ack_status import policy_flags
 from kvstore.snapshots.backup import SnapshotSummary
 from raft import Membership, NodeId, OnTimeout
 from raft.internal import unsatisfiable_reasons

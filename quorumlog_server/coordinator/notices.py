@@ -28,14 +28,14 @@ from math import inf
 from typing import Final
 from urllib.parse import urlsplit
 
-from coordinator.alerts import Notice, Recipient, Undelivered
+from coordinator.attention.alerts import Notice, Recipient, Undelivered
 from coordinator.participants.retry_after import parse_retry_after
-from kvstore.printable import printable
-from kvstore.text.durations import duration_s
-from kvstore.text.files import decoded
-from ngrpc.tls import channel_credentials
+from ngrpc.tls.credentials import channel_credentials
 from quorumlog._protocol import webhooks
 from quorumlog._protocol.hints import tx_command
+from quorumlog._text.durations import duration_s
+from quorumlog._text.files import decoded
+from quorumlog._text.printable import printable
 from quorumlog_server.settings.addresses import is_https
 
 logger = logging.getLogger("quorumlog.serve")

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from kvstore.text.files import decoded
 from quorumlog._protocol.signing import Keys, parse_secrets
+from quorumlog._text.files import decoded
 from quorumlog_server.coordinator.reloading import ReloadedFile
 from raft import ConfigError
 

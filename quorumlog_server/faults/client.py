@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from kvstore.text.durations import duration_s
-from kvstore.text.words import plain
+from quorumlog._text.durations import duration_s
+from quorumlog._text.words import plain
 
 SOCKET_NAME: Final = "faults.sock"
 _DESCRIPTORS: Final = "/proc/self/fd"

@@ -14,8 +14,9 @@ from typing import Final
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
 from kvstore.errors import LOG_STALLED, RECOVERING
 from kvstore.pb.ack_pb2 import AckHealth
-from kvstore.server import ApiContext, ack_status
-from kvstore.server.room import reason
+from kvstore.server import ApiContext
+from kvstore.server.requests.disk_admission import reason
+from kvstore.server.services import ack_status
 from raft import Direction, FaultyTransport, Node, NodeId, NodeStatus, RaftError
 from raft.internal import AckView, judge
 

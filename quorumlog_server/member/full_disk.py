@@ -22,7 +22,7 @@ from typing import Final
 
 from kvstore.offline.reading import ReadingReplica
 from kvstore.server import ApiContext, ApiSettings
-from kvstore.server.room import Shortage
+from kvstore.server.requests.disk_admission import Shortage
 from quorumlog_server.backup.stopped_member import stopped_member
 from quorumlog_server.files.disk_reserve import DiskReserve, free_bytes
 from raft import DataDirectory

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 
 from kvstore.server import build_methods
-from kvstore.server.http import StoreHttpServer
+from kvstore.server.ports.http import StoreHttpServer
 from kvstore.storage.errors import StateError
-from ngrpc.tls import server_credentials
+from ngrpc.tls.credentials import server_credentials
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member import full_disk
 from quorumlog_server.member.aside import OtherVoters, Step, SteppedAside, wait_aside

@@ -11,11 +11,11 @@ from typing import Final
 import ngrpc
 from coordinator import RECORDS_PREFIX
 from kvstore.server import AnyMethod, ApiContext, ApiSettings, build_methods, shown_with_tls
-from kvstore.server.client_port import ClientPort
-from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
-from kvstore.server.http import Handler, StoreHttpServer
+from kvstore.server.ports.client_port import ClientPort
+from kvstore.server.ports.grpc_server import GrpcServer, GrpcServerSettings
+from kvstore.server.ports.http import Handler, StoreHttpServer
 from kvstore.store import Store
-from ngrpc.tls import server_credentials
+from ngrpc.tls.credentials import server_credentials
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.files.restored_note import read_recovery, read_source

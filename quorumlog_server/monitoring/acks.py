@@ -9,7 +9,8 @@ from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from kvstore.server import ApiContext, ack_status
+from kvstore.server import ApiContext
+from kvstore.server.services import ack_status
 from quorumlog_server.monitoring.metrics import counter, gauge
 from raft import AckState
 from raft.internal import WAIT_BUCKETS_MS, AckStats

@@ -13,7 +13,7 @@ from enum import Enum
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from ngrpc.http_messages import Request, Response, text_response
+from ngrpc.http_server.messages import Request, Response, text_response
 from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.unready import answer_unready
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
-from ngrpc.expiry import Certificate, first_to_expire, from_pem, next_to_expire
-from ngrpc.tls import channel_credentials, pem_in_use, server_credentials
+from ngrpc.tls.credentials import channel_credentials, pem_in_use, server_credentials
+from ngrpc.tls.expiry import Certificate, first_to_expire, from_pem, next_to_expire
 
 if TYPE_CHECKING:
     import ssl

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvstore.errors import LEARNER_UNSUPPORTED, ApiError, from_raft
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.server import ApiContext, alarms
-from kvstore.server.differences import differences
+from kvstore.server import ApiContext
+from kvstore.server.requests import alarms
+from kvstore.server.services.differences import differences
 from kvstore.storage.errors import StateError
 from raft import RaftError
 

@@ -21,8 +21,8 @@ from prometheus_client.registry import Collector
 from kvstore.errors import Code
 from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server import ApiContext
-from kvstore.server.grpc_server import GrpcServer
-from kvstore.server.version import etcd_version
+from kvstore.server.ports.grpc_server import GrpcServer
+from kvstore.server.requests.version import etcd_version
 from kvstore.store import Store
 from quorumlog._standard_error import lost_lines
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
@@ -31,7 +31,7 @@ from raft import Node
 from raft.internal import BOUNDS_S, Durations
 
 if TYPE_CHECKING:
-    from kvstore.server.gate import Calls
+    from kvstore.server.ports.gate import Calls
     from quorumlog_server.monitoring.health import CheckId, Health
 
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")

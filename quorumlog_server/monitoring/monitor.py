@@ -14,12 +14,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from kvstore.server import ApiContext
-from kvstore.server.grpc_server import GrpcServer
-from kvstore.server.http import StoreHttpServer
-from kvstore.server.version import ETCD_SERIES, etcd_version
-from ngrpc.addresses import listening_sockets
-from ngrpc.http_messages import JSON, Request, Response, text_response
-from ngrpc.listener import Listener
+from kvstore.server.ports.grpc_server import GrpcServer
+from kvstore.server.ports.http import StoreHttpServer
+from kvstore.server.requests.version import ETCD_SERIES, etcd_version
+from ngrpc.http_server.messages import JSON, Request, Response, text_response
+from ngrpc.sockets.addresses import listening_sockets
+from ngrpc.sockets.listener import Listener
 from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.files import set_aside
 from quorumlog_server.monitoring import METRICS

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from coordinator.counts import BOUNDS_S, FINAL, Counts
+from coordinator.metrics import BOUNDS_S, FINAL, Counts
 from coordinator.models import MODELS
 from coordinator.transaction import Result
 from quorumlog_server.monitoring.metrics import gauge

@@ -6,7 +6,7 @@ import json
 from http import HTTPStatus
 from typing import Final
 
-from ngrpc.http_messages import JSON, Request, Response, text_response
+from ngrpc.http_server.messages import JSON, Request, Response, text_response
 
 UNREADY_REASON: Final = "this member is starting or stopping"
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 from urllib.parse import urlsplit
 
-from kvstore.text.words import split_list, split_pair
-from ngrpc.restrictions import UNRESTRICTED, Restrictions
+from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
+from quorumlog._text.words import split_list, split_pair
 from quorumlog_server.ids import member_id
 from quorumlog_server.settings.sources import Option
 from quorumlog_server.settings.tls_restrictions import CLIENT_OPTIONS, PEER_OPTIONS

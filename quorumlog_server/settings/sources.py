@@ -15,10 +15,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from kvstore.text import files
-from kvstore.text.autocorrect import quoted_meant
-from kvstore.text.typos import did_you_mean
-from kvstore.text.words import plain
+from quorumlog._text import files
+from quorumlog._text.autocorrect import quoted_meant
+from quorumlog._text.typos import did_you_mean
+from quorumlog._text.words import plain
 from quorumlog_server.environment import ENV_PREFIX, given, plain_setting
 from raft import ConfigError
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from ssl import TLSVersion
 from typing import Final
 
-from ngrpc.restrictions import UNRESTRICTED, Restrictions
+from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
 from quorumlog_server.settings.sources import Option
 
 CLIENT_OPTIONS: Final = (

@@ -11,7 +11,7 @@ from prometheus_client import ProcessCollector
 
 from coordinator.coordinator import Coordinator
 from coordinator.storage.kv import KVUnavailable
-from ngrpc.http_messages import JSON, Request, Response, text_response
+from ngrpc.http_server.messages import JSON, Request, Response, text_response
 from quorumlog_server.monitoring import METRICS
 from quorumlog_server.monitoring.certificates import Certificates
 from quorumlog_server.monitoring.health import SCRAPE_CHECK_S_MAX

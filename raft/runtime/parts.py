@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ngrpc import forks
+from ngrpc.sockets import forks
 from raft.core.config import Config
 from raft.core.errors import InvariantViolation, MemberRemoved, StorageError
 from raft.core.raw_node import RawNode

@@ -9,7 +9,7 @@ import re
 import socket
 from urllib.parse import urlsplit
 
-from ngrpc.addresses import listening_host
+from ngrpc.sockets.addresses import listening_host
 from raft.transport.interface import ListenError
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import ngrpc
-from ngrpc.restrictions import UNRESTRICTED, Restrictions
+from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
 from raft.core.types import NodeId
 from raft.transport.address import target_of
 from raft.transport.codec import FRAME_BYTES_MAX

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ssl
 from typing import Final, NamedTuple
 
-from ngrpc.restrictions import Restrictions
+from ngrpc.tls.restrictions import Restrictions
 
 _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 

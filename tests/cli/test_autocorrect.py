@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.client import Compare, Delete, Put
-from kvstore.text.autocorrect import option_meant, quoted_meant
+from quorumlog._text.autocorrect import option_meant, quoted_meant
 from quorumlog_cli.commands.txn_text import parse_compare, parse_operation
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main

@@ -8,7 +8,7 @@ import hpack
 import pytest
 
 from kvstore.pb import lock_pb2, rpc_pb2
-from kvstore.server.gateway import ROUTES
+from kvstore.server.ports.gateway import ROUTES
 from quorumlog_cli.testing.connections import Connection
 from quorumlog_cli.testing.exchanges import Loss
 from quorumlog_cli.testing.requests import OPERATIONS, OTHER, Keys, Request

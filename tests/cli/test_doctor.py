@@ -13,10 +13,10 @@ import pytest
 
 from kvstore.client import Client, Header, Member
 from kvstore.errors import ALARM_ACTIVATED, DISK_LOST, LOG_STALLED, MISSING, RECOVERING
-from kvstore.server.differences import Differences
-from kvstore.server.maintenance import OUTPACED
-from kvstore.server.room import Shortage
-from kvstore.server.room import reason as shortage_reason
+from kvstore.server.requests.disk_admission import Shortage
+from kvstore.server.requests.disk_admission import reason as shortage_reason
+from kvstore.server.services.differences import Differences
+from kvstore.server.services.maintenance import OUTPACED
 from kvstore.storage.footprint import Estimate
 from kvstore.tasks.features import obstacle
 from quorumlog_cli.doctor.cluster import diagnose

@@ -56,7 +56,7 @@ def test_everything_else_is_left_to_the_client(etcd: str, monkeypatch: pytest.Mo
     assert ask(f"https://{etcd}", "quick") is None
     with refusing_endpoint() as dead:
         assert ask(dead, "quick") is None
-    monkeypatch.setattr("ngrpc.one_call.one_call", lambda *_: b"\x0a")
+    monkeypatch.setattr("ngrpc.rpc.one_call.one_call", lambda *_: b"\x0a")
     assert ask(etcd, "quick") is None, "the answer is no message"
 
 

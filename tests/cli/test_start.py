@@ -24,7 +24,16 @@ sys.exit(status)
 PARTS = ["ack_policy", "auth", "history", "lease", "lock", "service", "sync", "undo", "watch"]
 UNUSED = {
     *(f"kvstore.client.{part}" for part in PARTS),
-    *("raft", "coordinator", "quorumlog", "ngrpc.serving", "ngrpc.tls", "grpc", "uvloop", "psutil"),
+    *(
+        "raft",
+        "coordinator",
+        "quorumlog",
+        "ngrpc.rpc.server",
+        "ngrpc.tls.credentials",
+        "grpc",
+        "uvloop",
+        "psutil",
+    ),
     *("hashlib", "json", "shutil", "urllib.parse"),
 }
 FOR_LOCKS = {"kvstore.client.lease", "kvstore.client.lock", "kvstore.client.watch", "psutil", "shutil"}

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.output import Output
 from tests.cli.helpers import ok, quorumlog
 

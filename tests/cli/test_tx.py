@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api import Settings
-from coordinator.repairs import REPAIRS
+from coordinator.operations.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Status, Transaction
 from quorumlog._protocol.holds import OTHER_STEP

@@ -14,10 +14,10 @@ from kvstore.errors import MEMBER_NOT_FOUND, NO_LEADER
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.leases import Lease
 from kvstore.mvcc.sessions import Sessions
-from kvstore.server import command_kinds
-from kvstore.server.cluster import ClusterService
-from kvstore.server.context import ApiContext
-from kvstore.server.direct import DirectKv
+from kvstore.server.requests import command_kinds
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.requests.fast_path import DirectKv
+from kvstore.server.services.cluster import ClusterService
 from kvstore.tasks.state_repair import StateRepair
 from kvstore.watch.hub import WatchHub
 from kvstore.watch.watcher import Watcher

@@ -9,8 +9,8 @@ from math import inf
 
 import pytest
 
-from coordinator import alerts as module
-from coordinator.alerts import RESOLVED_AFTER_MS, Alerts, Recipient, Undelivered
+from coordinator.attention import alerts as module
+from coordinator.attention.alerts import RESOLVED_AFTER_MS, Alerts, Recipient, Undelivered
 from coordinator.storage import encoding, keys
 from coordinator.transaction import CallKey, Result
 from tests.support.coordinator.guarded import Api
@@ -24,7 +24,7 @@ ENGINEERS = Recipient(3_600_000, "/bin/page")
 def early_attention(monkeypatch):
     """Calls then need attention within 100 s. Each virtual second costs a few heartbeats."""
     monkeypatch.setattr("coordinator.transaction.DEFAULT_BACKOFF_S", 1)
-    monkeypatch.setattr("coordinator.attention.FAILING_MS", 60_000)
+    monkeypatch.setattr("coordinator.attention.detection.FAILING_MS", 60_000)
 
 
 def alerts_of(world, sent, answers=(), engineers=ENGINEERS):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from coordinator.clock import EXTRAPOLATION_MS_MAX, LEAD_MS_MAX, Clock
+from coordinator.clocks.clock import EXTRAPOLATION_MS_MAX, LEAD_MS_MAX, Clock
 from coordinator.transaction import Status
 from tests.support.coordinator.world import Node, World, tcc, virtually
 

@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from coordinator.alerts import Alerts, Recipient
 from coordinator.api.app import Settings, api_routes
 from coordinator.api.messages import Request
+from coordinator.attention.alerts import Alerts, Recipient
 from coordinator.errors import NotFound, Unreadable
 from coordinator.storage import checked_kv, encoding, journals, keys, schema, workflows
 from coordinator.storage.kv import Write, prefix_end

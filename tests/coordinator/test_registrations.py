@@ -9,7 +9,7 @@ import pytest
 
 from coordinator import coordinator
 from coordinator.errors import AlreadyDecided, Conflict, Forbidden, StoreUnavailable, TooMany
-from coordinator.registrations import WRITE_BRANCHES_MAX
+from coordinator.operations.registrations import WRITE_BRANCHES_MAX
 from coordinator.scope import Scope
 from coordinator.storage import keys
 from coordinator.storage.packed_kv import ACCEPTED_BYTES

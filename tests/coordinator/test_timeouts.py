@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from coordinator.timeouts import LATE_S_MAX, Timeouts
+from coordinator.clocks.timeouts import LATE_S_MAX, Timeouts
 from tests.support.virtual_loop import virtually
 
 

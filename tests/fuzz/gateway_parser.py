@@ -17,9 +17,9 @@ from tests.fuzz import fuzz
 with atheris.instrument_imports(include=["kvstore"]):
     from kvstore.errors import ApiError
     from kvstore.pb.pool import POOL
-    from kvstore.server import gateway_json
-    from kvstore.server.gateway import ROUTES
-    from kvstore.server.gateway_parser import parse
+    from kvstore.server.ports import gateway_json
+    from kvstore.server.ports.gateway import ROUTES
+    from kvstore.server.ports.gateway_parser import parse
 
 METHODS = [POOL.FindMethodByName(path[1:].replace("/", ".")) for path in sorted({*ROUTES.values()})]
 TYPES = [message_factory.GetMessageClass(method.input_type) for method in METHODS]

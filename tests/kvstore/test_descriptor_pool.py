@@ -37,7 +37,7 @@ assert Theirs.FromString(Ours(key=b"k").SerializeToString()).key == b"k"
 @pytest.mark.parametrize("implementation", ["upb", "python"])
 @pytest.mark.parametrize("step", [1, -1], ids=["aetcd first", "aetcd last"])
 def test_beside_aetcd(implementation, step):
-    names = ["aetcd", "kvstore.client.sync", "kvstore.server.gateway", "quorumlog_cli.testing"][::step]
+    names = ["aetcd", "kvstore.client.sync", "kvstore.server.ports.gateway", "quorumlog_cli.testing"][::step]
     environment = os.environ | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation}
     subprocess.run([sys.executable, "-c", PROGRAM, *names], cwd=ROOT, env=environment, check=True)
 

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from kvstore.printable import abbreviated, printable, printable_lines
+from quorumlog._text.printable import abbreviated, printable, printable_lines
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.text.durations import duration_s
-from kvstore.text.files import decoded, parse, utf8, utf8_lines
-from kvstore.text.times import time
-from kvstore.text.words import plain, split_list, split_pair, unquoted
+from quorumlog._text.durations import duration_s
+from quorumlog._text.files import decoded, parse, utf8, utf8_lines
+from quorumlog._text.times import time
+from quorumlog._text.words import plain, split_list, split_pair, unquoted
 from tests.support.saved_text import SAVED
 
 

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from coordinator.restore import REDELIVERY_S
+from coordinator.operations.restore import REDELIVERY_S
 from coordinator.transaction import CallKey
 from quorumlog import Refused, Run
 from tests.library.transfers import BANKS, GID, Transfers

@@ -11,8 +11,14 @@ from unittest.mock import patch
 import pytest
 
 import ngrpc
-from ngrpc import names, tcp_keepalive
-from ngrpc.addresses import HostPort, listening_host, listening_sockets, parse_target, resolve_endpoint
+from ngrpc.sockets import names, tcp_keepalive
+from ngrpc.sockets.addresses import (
+    HostPort,
+    listening_host,
+    listening_sockets,
+    parse_target,
+    resolve_endpoint,
+)
 
 ANY_IPV4 = "0.0.0.0"  # noqa: S104
 

@@ -14,7 +14,7 @@ import pytest
 
 import ngrpc
 from ngrpc._http2 import Connection, Stream
-from ngrpc.client import ClientLink
+from ngrpc.rpc.client import ClientLink
 from tests.ngrpc.calls import status_of
 from tests.ngrpc.conftest import Serve, until
 
@@ -118,7 +118,7 @@ async def test_a_connection_that_ends_at_once_closes_no_other_file(monkeypatch: 
         await reader.read()
 
     others: list[IO[str]] = []
-    monkeypatch.setattr("ngrpc.client.ClientLink", Ended)
+    monkeypatch.setattr("ngrpc.rpc.client.ClientLink", Ended)
     async with answering(silent) as channel:
         assert (await status_of(channel.unary_unary("/a")(b"")))[0] == "UNAVAILABLE"
     del channel
@@ -133,7 +133,7 @@ async def test_an_unforeseen_error_while_dialling_ends_the_call(monkeypatch: pyt
     async def connect(*_: Any) -> None:
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr("ngrpc.client.connect", connect)
+    monkeypatch.setattr("ngrpc.rpc.client.connect", connect)
     async with ngrpc.insecure_channel("127.0.0.1:1") as channel:
         with pytest.raises(ngrpc.AioRpcError, match="a bug"):
             await channel.stream_stream("/a")().write(b"")

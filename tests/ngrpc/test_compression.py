@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ngrpc._http2 import Compressed
-from ngrpc.compression import Compression, CompressionError, compress, decompress
+from ngrpc.rpc.compression import Compression, CompressionError, compress, decompress
 
 MIB = 1024 * 1024
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from ngrpc import _http2
-from ngrpc.serving import ServerLink
+from ngrpc.rpc.server import ServerLink
 from tests.ngrpc.wire import Wire, taken
 from tests.support.http2_client import REQUEST
 

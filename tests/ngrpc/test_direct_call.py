@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import ngrpc
-from ngrpc.direct_call import DirectCall
+from ngrpc.rpc.direct_call import DirectCall
 from tests.ngrpc.conftest import Serve, until
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import ngrpc
-from ngrpc import client
-from ngrpc.addresses import parse_target
+from ngrpc.rpc import client
+from ngrpc.sockets.addresses import parse_target
 
 
 async def test_only_the_early_method_reaches_an_address_that_fails_the_handshake(serve, monkeypatch):

@@ -9,7 +9,8 @@ from tests.support import ROOT
 
 PRELUDE = """
 import asyncio, os, signal, socket, stat, threading
-from ngrpc import forks, names
+from ngrpc.sockets import forks
+from ngrpc.sockets import names
 
 def in_child(check):
     if not (child := os.fork()):

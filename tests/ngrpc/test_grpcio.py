@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 import ngrpc
-from ngrpc import grpcio
-from ngrpc.listener import descriptors_max
+from ngrpc.fallback import grpcio
+from ngrpc.sockets.listener import descriptors_max
 from tests.ngrpc.conftest import Serve
 from tests.support.ports import free_ports
 

@@ -7,8 +7,8 @@ import asyncio
 import grpc
 import pytest
 
-from ngrpc import grpcio, grpcio_groups
-from ngrpc.grpcio_groups import CallGroups
+from ngrpc.fallback import grpcio, grpcio_groups
+from ngrpc.fallback.grpcio_groups import CallGroups
 from tests.ngrpc.conftest import until
 from tests.support.grpc_handlers import Paths
 
@@ -36,7 +36,7 @@ def no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("no_time_limit")
 async def test_a_server_starts_waiting_calls_in_one_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     handler, groups = Handler(), CallGroups()
-    monkeypatch.setattr("ngrpc.relay.CallGroups", lambda: groups)
+    monkeypatch.setattr("ngrpc.fallback.relay.CallGroups", lambda: groups)
     methods = {"/a/B": grpc.unary_unary_rpc_method_handler(handler.handle)}
     server = grpcio.server(handlers=[Paths(methods)], http1=asyncio.Protocol)
     port = server.add_insecure_port("127.0.0.1:0")

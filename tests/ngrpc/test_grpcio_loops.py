@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from ngrpc.grpcio_loops import ignore_poller_errors
+from ngrpc.fallback.grpcio_loops import ignore_poller_errors
 from tests.support import ROOT
 
 PROGRAM = """

@@ -16,7 +16,7 @@ import pytest
 
 import ngrpc
 from ngrpc._http2 import Connection, Stream
-from ngrpc.serving import ServerLink
+from ngrpc.rpc.server import ServerLink
 from tests.ngrpc.conftest import Serve, until
 from tests.ngrpc.wire import framed
 from tests.support.http2_client import REQUEST, client_of

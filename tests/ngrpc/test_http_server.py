@@ -8,9 +8,9 @@ from contextlib import suppress
 
 import pytest
 
-from ngrpc import http_connection as http
-from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
+from ngrpc.http_server import connection as http
+from ngrpc.http_server.messages import Request, Response
 from tests.support.coordinator.world import virtually
 from tests.support.http_client import GET, HOST, LAST, POST, connected
 

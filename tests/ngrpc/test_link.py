@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from ngrpc.addresses import HostPort, connect
-from ngrpc.client import ClientLink
 from ngrpc.options import Settings
+from ngrpc.rpc.client import ClientLink
+from ngrpc.sockets.addresses import HostPort, connect
 
 
 @pytest.mark.parametrize(

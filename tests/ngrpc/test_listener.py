@@ -11,8 +11,8 @@ from contextlib import contextmanager
 import pytest
 
 import ngrpc
-from ngrpc import listener
-from ngrpc.serving import ServerLink
+from ngrpc.rpc.server import ServerLink
+from ngrpc.sockets import listener
 from tests.ngrpc.calls import caller, echoed
 from tests.ngrpc.conftest import Serve, until
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import ngrpc
-from ngrpc import link
-from ngrpc.call import UNSENT_BYTES_MAX
+from ngrpc.rpc import link
+from ngrpc.rpc.call import UNSENT_BYTES_MAX
 from tests.ngrpc.conftest import Serve, until
 
 PATH = "/test/Stream"

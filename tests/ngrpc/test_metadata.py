@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ngrpc.metadata import from_headers, timeout_header, timeout_of, to_headers
+from ngrpc.rpc.metadata import from_headers, timeout_header, timeout_of, to_headers
 from ngrpc.status import CODES, StatusCode, code_of, message_header, message_of, number_of
 
 KEYS = st.from_regex(r"[a-z][0-9a-z_.]{0,8}", fullmatch=True)

@@ -9,8 +9,8 @@ import threading
 
 import pytest
 
-from ngrpc import names
-from ngrpc.names import look_up
+from ngrpc.sockets import names
+from ngrpc.sockets.names import look_up
 
 MORE_THAN_THE_LOOP_HAS_THREADS = 40
 

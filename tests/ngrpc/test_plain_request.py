@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from ngrpc._http2 import CANCEL, Stream
-from ngrpc.http_messages import Request, Response
 from ngrpc.http_server import HttpServer, HttpSettings
+from ngrpc.http_server.messages import Request, Response
 from ngrpc.options import Settings
 from tests.ngrpc.conftest import Serve, until
 from tests.support.http2_client import Client, client_of

@@ -12,11 +12,11 @@ import aiohttp
 import grpc
 import pytest
 
-from ngrpc import grpcio, relay
-from ngrpc.http_messages import Request, Response
+from ngrpc.fallback import grpcio, relay
+from ngrpc.fallback.local_sockets import SocketFiles, local_sockets
+from ngrpc.fallback.relay import RelayServer
 from ngrpc.http_server import HttpServer, HttpSettings
-from ngrpc.local_sockets import SocketFiles, local_sockets
-from ngrpc.relay import RelayServer
+from ngrpc.http_server.messages import Request, Response
 from tests.ngrpc.conftest import until
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.grpc_handlers import Paths

@@ -12,9 +12,10 @@ from ssl import TLSVersion
 import pytest
 
 import ngrpc
-from ngrpc import grpcio, tls
-from ngrpc.restrictions import UNRESTRICTED, Restrictions
-from ngrpc.revocation import revoked_serials
+from ngrpc.fallback import grpcio
+from ngrpc.tls import credentials as tls
+from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
+from ngrpc.tls.revocation import revoked_serials
 from tests.ngrpc.identity import Who
 from tests.support.tls_files import TLS_1_2, files, made
 

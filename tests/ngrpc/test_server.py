@@ -15,7 +15,7 @@ import pytest
 
 import ngrpc
 from ngrpc._http2 import Connection
-from ngrpc.link import Link
+from ngrpc.rpc.link import Link
 from tests.ngrpc.calls import caller, echoed, status_of
 from tests.ngrpc.conftest import Serve, until
 from tests.support.grpc_handlers import Paths

@@ -16,7 +16,9 @@ from typing import Any
 import pytest
 
 import ngrpc
-from ngrpc import grpcio, listener, tls
+from ngrpc.fallback import grpcio
+from ngrpc.sockets import listener
+from ngrpc.tls import credentials as tls
 from tests.ngrpc.conftest import until
 from tests.ngrpc.identity import Who
 from tests.support.certificates import make_authority, make_certificate

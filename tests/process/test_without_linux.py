@@ -19,7 +19,7 @@ FALLBACKS = """
 import os, socket, sys
 import raft
 from raft.internal import machine_s
-from ngrpc.local_sockets import SocketFiles, local_sockets
+from ngrpc.fallback.local_sockets import SocketFiles, local_sockets
 from quorumlog_server.faults.client import SOCKET_NAME, socket_path
 
 assert 0 < machine_s() <= machine_s()

@@ -16,7 +16,7 @@ from kvstore.mvcc.sessions import in_sessions
 from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_server.entry_descriptions import Description, describe
 from raft import LogEntry, Membership
 from raft.common.origin import ORIGIN_BYTES

@@ -11,9 +11,9 @@ from ssl import TLSVersion
 
 import pytest
 
-from kvstore.server.grpc_server import GrpcServerSettings
+from kvstore.server.ports.grpc_server import GrpcServerSettings
 from kvstore.tasks.auto_compaction import AutoCompaction
-from ngrpc.restrictions import Restrictions
+from ngrpc.tls.restrictions import Restrictions
 from quorumlog_cli.main import build_parser
 from quorumlog_server.member.data_directory import open_directory
 from quorumlog_server.migrations import MARKER_NAME

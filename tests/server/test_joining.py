@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from ngrpc.addresses import parse_target
+from ngrpc.sockets.addresses import parse_target
 from quorumlog_cli.commands.members import _move, find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.files import set_aside

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from coordinator.alerts import Notice, Recipient, Undelivered
+from coordinator.attention.alerts import Notice, Recipient, Undelivered
 from quorumlog_server.coordinator import notices
 
 SECRET = "whsec_" + b64encode(b"a secret of 24 characters").decode()

@@ -18,8 +18,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from coordinator import alerts
 from coordinator.api import app
+from coordinator.attention import alerts
 from coordinator.participants import AllowList, Participants
 from coordinator.participants.protocol import Request
 from quorumlog import Coordinator, Message, Saga, Tcc, TransactionError, Workflows, outbox

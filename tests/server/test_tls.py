@@ -15,7 +15,7 @@ import pytest
 
 import ngrpc
 from kvstore.client import Client, Permission, Unavailable, prefix_range
-from ngrpc.tls import certificate_expiry_s
+from ngrpc.tls.credentials import certificate_expiry_s
 from quorumlog_server.member.member import Member
 from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from ngrpc.tls import channel_credentials
+from ngrpc.tls.credentials import channel_credentials
 from quorumlog.tls import ClientTls, TlsFiles
 from raft import PeerTls, TransportOptions, describe_cluster
 from raft.transport.interface import ClusterUnreachable

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvstore.server import ack_status
+from kvstore.server.services import ack_status
 from raft import OnTimeout
 from tests.cluster_simulator.world.machine import peer_urls
 from tests.sites.cluster import ONE_WAY_S

@@ -56,7 +56,7 @@ def _gates_only_in_sync(settings, gates=AckSettings.gates_commits.fget):
     return gates(settings) and settings.state is AckState.SYNC
 
 
-_LEAVE = "kvstore.server.lock_queue.Candidates._leave"
+_LEAVE = "kvstore.server.services.lock_queue.Candidates._leave"
 _EXPIRY = "kvstore.tasks.lease_expiry."
 _HEALTH = "raft.semisync.health."
 
@@ -74,7 +74,7 @@ PLANTED_BUGS = {
         _EXPIRY + "Stopwatch.passed_ms", _loses_commit_time, "hide-fail", "delay", "expired late"
     ),
     "renewals wait for the policy": PlantedBug(
-        "kvstore.server.renewals.propose_own", _waits, "degrade", "outage", "has lost its lock"
+        "kvstore.server.services.renewals.propose_own", _waits, "degrade", "outage", "has lost its lock"
     ),
     "a failed Lock keeps its key": PlantedBug(_LEAVE, _stays, "hide-fail", "outage", "holds its lock"),
     "a failed Lock removes any key": PlantedBug(

@@ -10,8 +10,8 @@ import ngrpc
 from kvstore.client import ClientError
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.history_pb2 import HistoryReadableRequest
-from kvstore.server.kv import KvService
-from kvstore.server.maintenance import MaintenanceService
+from kvstore.server.services.kv import KvService
+from kvstore.server.services.maintenance import MaintenanceService
 from raft import AckPolicy
 from tests.cluster_simulator.world.loop import now_s
 from tests.cluster_simulator.world.machine import Machine

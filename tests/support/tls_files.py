@@ -9,7 +9,7 @@ from ssl import TLSVersion
 
 import pytest
 
-from ngrpc.restrictions import Restrictions
+from ngrpc.tls.restrictions import Restrictions
 from tests.support.certificates import make_authority, make_certificate, make_crl
 
 TLS_1_2 = Restrictions(max_version=TLSVersion.TLSv1_2)

@@ -95,7 +95,7 @@ def run_list(args: argparse.Namespace) -> Exit:
 
 
 def print_role(output: Output, role_name: str, role: Role) -> None:
-    from kvstore.printable import printable
+    from quorumlog._text.printable import printable
 
     if output.is_json:
         permissions = {"perm": list(map(_json, role.permissions))} if role.permissions else {}

@@ -153,7 +153,7 @@ def _new_password(args: argparse.Namespace, user: str) -> str:
 def _prompt(user: str) -> str:
     from getpass import getpass
 
-    from kvstore.printable import printable
+    from quorumlog._text.printable import printable
 
     try:
         password = getpass(f"New password of {printable(user)}: ")
@@ -169,7 +169,7 @@ def _prompt(user: str) -> str:
 
 def _first_line() -> str:
     """Read standard input as --password-file reads its file, so that one file serves for both."""
-    from kvstore.text.files import decoded
+    from quorumlog._text.files import decoded
 
     read = sys.stdin.buffer.readline if sys.stdin.isatty() else sys.stdin.buffer.read
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from kvstore.text.files import decoded
+from quorumlog._text.files import decoded
 from quorumlog_cli.commands.tx.options import add_filters, filter_text
 
 _VALUE_BYTES_MAX: Final = 400_000

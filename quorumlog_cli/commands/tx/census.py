@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import STATES
 from quorumlog_cli.console.format import columns, short
 from quorumlog_cli.tx.client import Json

@@ -13,7 +13,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import FINAL_STATUSES, filters
 from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed, tell
 from quorumlog_cli.console.exits import Exit, UsageError, complain

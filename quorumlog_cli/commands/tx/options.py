@@ -8,9 +8,9 @@ from contextlib import suppress
 from math import ceil
 from typing import Final
 
-from kvstore.text.durations import duration_s
-from kvstore.text.files import utf8
-from kvstore.text.words import plain
+from quorumlog._text.durations import duration_s
+from quorumlog._text.files import utf8
+from quorumlog._text.words import plain
 from quorumlog_cli.cluster.defaults import default_coordinator_urls
 from quorumlog_cli.console.arguments import word
 from quorumlog_cli.console.exits import UsageError
@@ -147,7 +147,7 @@ def _time(text: str) -> str:
     """Return the time in Unix seconds. A time without a zone is local."""
     import time
 
-    from kvstore.text import times
+    from quorumlog._text import times
 
     with suppress(ValueError):
         return str(int(time.time()) - ceil(duration_s(text)))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
-from kvstore.printable import printable
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import clock, columns, parse_time
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.screen import whole_screen

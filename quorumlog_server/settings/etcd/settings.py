@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.text.words import unquoted
+from quorumlog._text.words import unquoted
 from quorumlog_server.environment import BYTE_ORDER_MARK, given
 from quorumlog_server.files.etcd_data import check_left_behind
 from quorumlog_server.migrations import MARKER_NAME, has_member, ignores_variables

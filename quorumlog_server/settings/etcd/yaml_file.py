@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-from kvstore.text.typos import did_you_mean
+from quorumlog._text.typos import did_you_mean
 from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect
 from quorumlog_server.settings.sources import ConfigFile, Findings, Given, as_text
 

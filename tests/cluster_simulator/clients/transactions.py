@@ -10,7 +10,7 @@ import math
 from contextlib import suppress
 from functools import partial
 
-from coordinator.clock import EXTRAPOLATION_MS_MAX, LEAD_MS_MAX
+from coordinator.clocks.clock import EXTRAPOLATION_MS_MAX, LEAD_MS_MAX
 from quorumlog import (
     AlreadyCommitted,
     Coordinator,

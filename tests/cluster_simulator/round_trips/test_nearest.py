@@ -8,7 +8,7 @@ from contextlib import aclosing
 import pytest
 
 from kvstore.client import RequestRefused, Unavailable, nearest
-from kvstore.server import context
+from kvstore.server.requests import context
 from tests.cluster_simulator.round_trips.distant import DistantCluster
 from tests.cluster_simulator.scripted import simulated
 

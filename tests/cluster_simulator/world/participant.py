@@ -16,8 +16,8 @@ import sqlite3
 from collections import defaultdict
 from dataclasses import dataclass
 
-from kvstore.server.http import StoreHttpServer
-from ngrpc.http_messages import Response
+from kvstore.server.ports.http import StoreHttpServer
+from ngrpc.http_server.messages import Response
 from quorumlog import Barrier, create_table
 from quorumlog_server.monitoring.monitor import listening
 from tests.cluster_simulator.world.loop import now_s

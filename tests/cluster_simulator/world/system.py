@@ -27,7 +27,7 @@ import grpc.aio
 
 import ngrpc
 from kvstore.storage import plyvel
-from ngrpc import forks
+from ngrpc.sockets import forks
 from raft.storage import last_append
 from tests.cluster_simulator.world import sockets
 from tests.cluster_simulator.world.disk import FREE_BYTES
@@ -39,11 +39,11 @@ IMPORTED_LATE = "quorumlog_server.member.backend", "quorumlog_server.member.clus
 
 KEPT_IN_SETS = (
     "coordinator.participants.connections._Connection",
-    "coordinator.timeouts.Timeout",
-    "kvstore.server.leader_monitor._Stream",
-    "ngrpc.http_connection.Connection",
-    "ngrpc.link.Link",
-    "ngrpc.serving.ProtocolDetector",
+    "coordinator.clocks.timeouts.Timeout",
+    "kvstore.server.requests.leader_monitor._Stream",
+    "ngrpc.http_server.connection.Connection",
+    "ngrpc.rpc.link.Link",
+    "ngrpc.rpc.server.ProtocolDetector",
     "raft.transport.grpc_pipe._Dialled",
 )
 """The order of such a set would depend on addresses in memory."""

@@ -17,12 +17,12 @@ from aiohttp.test_utils import TestServer
 from grpc import StatusCode
 
 import ngrpc
-from coordinator import repairs
 from coordinator.api import bodies
 from coordinator.api import dtm as dtm_over_http
 from coordinator.api.dtm_grpc import GrpcServer
 from coordinator.api.lint import lint
 from coordinator.errors import BadRequest
+from coordinator.operations import repairs
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable
 from coordinator.transaction import CallKey

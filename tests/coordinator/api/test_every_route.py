@@ -19,7 +19,7 @@ from coordinator.api.messages import Request
 from coordinator.api.routes import Route, Routes
 from coordinator.api.rules import Rule
 from coordinator.api.workers import _COMMANDS
-from coordinator.repairs import REPAIRS
+from coordinator.operations.repairs import REPAIRS
 from coordinator.storage import keys, records, workflows
 from coordinator.storage.removal import removal_write
 from coordinator.storage.workflows import Outcome

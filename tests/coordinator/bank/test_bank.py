@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator import repairs, restore
 from coordinator.coordinator import Coordinator
 from coordinator.execution.runner import Runner
 from coordinator.models import saga
+from coordinator.operations import repairs, restore
 from coordinator.participants import Slot
 from coordinator.storage import keys
 from coordinator.storage.kv import Write

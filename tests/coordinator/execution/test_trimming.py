@@ -9,13 +9,13 @@ from dataclasses import replace
 import pytest
 
 from coordinator.coordinator import Coordinator
+from coordinator.dependencies import ID_RETENTION_S
 from coordinator.errors import Conflict
 from coordinator.storage import digests, encoding, journals, keys, records, tombstones, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
 from coordinator.storage.removal import removal_write
 from coordinator.testing.cluster import UNIX_MS
-from coordinator.tools import ID_RETENTION_S
 from coordinator.transaction import Call, CallKey, Status, Transaction
 from tests.support.coordinator.world import RETENTION_S, Node, World, saga, tcc, tcc_branch, virtually
 

@@ -5,10 +5,10 @@ from random import Random
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from coordinator import repairs
 from coordinator.execution.outcomes import begin, record
 from coordinator.models import saga
 from coordinator.models.orders import sequential, steps_before
+from coordinator.operations import repairs
 from coordinator.transaction import Result, Status
 from tests.coordinator.models.machine import transaction_of
 from tests.coordinator.models.strategies import compensation, sagas, steps

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from typing import Any, cast
 
-from coordinator.attention import FAILING_MS, Attention
+from coordinator.attention.detection import FAILING_MS, Attention
 from coordinator.participants import Participant
 from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write

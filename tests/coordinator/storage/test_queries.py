@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.attention import Attention
+from coordinator.attention.detection import Attention
 from coordinator.scope import Scope
 from coordinator.storage import keys, queries
 from coordinator.storage.kv import Write

@@ -24,7 +24,7 @@ from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand, PublishRequest
 from kvstore.pb.election_pb2 import CampaignRequest, LeaderRequest
 from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
-from kvstore.server.kv import KvService
+from kvstore.server.services.kv import KvService
 from kvstore.slices import run_at_once
 from kvstore.store import Store
 from raft import NoQuorum

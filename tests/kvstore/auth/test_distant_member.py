@@ -14,7 +14,7 @@ from kvstore.mvcc.keys import unpack_header
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.lock_pb2 import UnlockRequest
-from kvstore.server.calls import SESSION_KEY
+from kvstore.server.requests.calls import SESSION_KEY
 from raft import AckPolicy
 from tests.cluster_simulator.world.loop import now_s, until
 from tests.sites.cluster import ONE_WAY_S, Sites, on_sites

@@ -9,9 +9,9 @@ from google.protobuf.json_format import MessageToDict
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.server import build_methods
-from kvstore.server.access_rules import RULES
-from kvstore.server.calls import Method
-from kvstore.server.gateway import ROUTES
+from kvstore.server.ports.gateway import ROUTES
+from kvstore.server.requests.access_rules import RULES
+from kvstore.server.requests.calls import Method
 from tests.kvstore.gateway import post, requested
 from tests.support.kvstore.auth import PASSWORD, Server, new_password
 

@@ -20,7 +20,7 @@ from kvstore.mvcc.keys import FORMAT_WITH_AUTH, Span
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.server import ApiContext, ApiSettings
-from kvstore.server.access_rules import put_rule, range_rule
+from kvstore.server.requests.access_rules import put_rule, range_rule
 from kvstore.store import Store
 from raft import Command
 from tests.kvstore.snapshots.backups import restored, taken

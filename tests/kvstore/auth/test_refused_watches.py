@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import AuthenticationFailed, Client
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_state_pb2 import AuthCommand
-from kvstore.server import refused_watches
+from kvstore.server.services import refused_watches
 from tests.kvstore.gateway import post
 from tests.kvstore.watching import WatchClient
 from tests.support.kvstore.auth import PASSWORD, Server, new_password

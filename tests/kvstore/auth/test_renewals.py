@@ -15,7 +15,7 @@ from kvstore.client import lease as client_lease
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import LeaseCommand
-from kvstore.server.guards import _Renewer
+from kvstore.server.services.guards import _Renewer
 from tests.kvstore.transfer import install
 from tests.support.kvstore.auth import DISABLE, ENABLE, PASSWORD, Server, new_password, revoke, user
 

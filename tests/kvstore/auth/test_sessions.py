@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.errors import SESSION_EXPIRED
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.server.calls import SESSION_KEY
+from kvstore.server.requests.calls import SESSION_KEY
 from tests.support.kvstore.auth import PASSWORD, Server
 
 KEY = b"a/1"

@@ -11,7 +11,7 @@ from kvstore.client.connection import Connection
 from kvstore.commands import CommandKind
 from kvstore.errors import NO_SPACE
 from kvstore.mvcc import sessions as stored
-from kvstore.server import alarms
+from kvstore.server.requests import alarms
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.relay import Relay
 

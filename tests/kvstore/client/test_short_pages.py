@@ -7,7 +7,7 @@ import pytest
 from kvstore.client import Client, RequestRefused, Unavailable
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeResponse
 from kvstore.server import ApiContext, build_methods
-from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
+from kvstore.server.ports.grpc_server import GrpcServer, GrpcServerSettings
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica
 
@@ -35,7 +35,7 @@ def shorten_pages(store, monkeypatch):
     the short pages. It takes writes, which are applied after the first of these."""
 
     def shorten(*writes):
-        monkeypatch.setattr("kvstore.server.kv.RESPONSE_BYTES_MAX", 4 * len(VALUE))
+        monkeypatch.setattr("kvstore.server.services.kv.RESPONSE_BYTES_MAX", 4 * len(VALUE))
         read, short_pages = store.range, []
 
         async def read_then_write(request, *args):

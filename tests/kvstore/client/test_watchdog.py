@@ -10,9 +10,9 @@ import pytest
 
 import ngrpc
 from kvstore.client import Client, connection, watchdog
-from ngrpc import client as channels
-from ngrpc import names
-from ngrpc.addresses import parse_target
+from ngrpc.rpc import client as channels
+from ngrpc.sockets import names
+from ngrpc.sockets.addresses import parse_target
 from tests.support.endpoints import ScriptedServer, empty, failing, never
 from tests.support.relay import Relay
 

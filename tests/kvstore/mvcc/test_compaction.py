@@ -318,7 +318,7 @@ def test_physical_waits_for_the_removal_and_for_no_longer_than_the_client(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Its answer comes long before the client gives up by itself.
-    monkeypatch.setattr("kvstore.server.context.DEADLINE_SHARE", 0.1)
+    monkeypatch.setattr("kvstore.server.requests.context.DEADLINE_SHARE", 0.1)
     client = Client(server.port)
     for _ in range(5):
         client.call("KV/Put", PutRequest(key=b"a"))

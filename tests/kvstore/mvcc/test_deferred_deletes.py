@@ -635,7 +635,7 @@ def test_a_client_that_gives_up_is_told_that_it_was_applied(
 
     monkeypatch.setattr(server.store, "deleted", never)
     # The answer comes long before the client gives up by itself.
-    monkeypatch.setattr("kvstore.server.context.DEADLINE_SHARE", 0.1)
+    monkeypatch.setattr("kvstore.server.requests.context.DEADLINE_SHARE", 0.1)
     answer = client.call("KV/DeleteRange", DELETE_ALL, timeout_s=5)
     unfinished = (
         f"etcdserver: the keys are deleted, and still being counted (revision {server.store.revision})"

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
-from kvstore.server import backups
-from kvstore.server.backups import BURST_S, paced
-from kvstore.server.context import ApiContext
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.services import backups
+from kvstore.server.services.backups import BURST_S, paced
 from kvstore.slices import IDLE_SECONDS
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.replicas import LocalReplica

@@ -16,8 +16,8 @@ from kvstore.auth.checked import Precondition, split_checked, was_skipped
 from kvstore.commands import CommandKind
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.server import ApiContext, ApiSettings, build_methods
-from kvstore.server.calls import SESSION_KEY
-from kvstore.server.write_batches import Write
+from kvstore.server.requests.calls import SESSION_KEY
+from kvstore.server.requests.write_batches import Write
 from kvstore.store import Store
 from raft import AckState, NoQuorum, Overloaded, PolicyUnmet
 from tests.support.kvstore.auth import ENABLE, PASSWORD, USERS, revoke

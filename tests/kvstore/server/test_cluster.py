@@ -44,8 +44,9 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from kvstore.server import ApiContext, ApiSettings, build_methods, cluster
-from kvstore.server.cluster import ClusterService
+from kvstore.server import ApiContext, ApiSettings, build_methods
+from kvstore.server.services import cluster
+from kvstore.server.services.cluster import ClusterService
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
 from raft import ChangeRefusal, ChangeRefused, InitialMember, MemoryNetwork, Node, NodeConfig

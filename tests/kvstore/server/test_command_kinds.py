@@ -12,7 +12,8 @@ from kvstore.commands import FIRST_KINDS_MAX, CommandKind, later_kinds
 from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server import ApiContext, command_kinds
+from kvstore.server import ApiContext
+from kvstore.server.requests import command_kinds
 from kvstore.storage.errors import CommandUnknown
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member

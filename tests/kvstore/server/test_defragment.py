@@ -9,10 +9,10 @@ import pytest
 
 from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest
 from kvstore.server import ApiContext
-from kvstore.server import defragment as module
-from kvstore.server.defragment import defragment
-from kvstore.server.published import change_published
-from kvstore.server.room import Shortage
+from kvstore.server.requests.disk_admission import Shortage
+from kvstore.server.services import defragment as module
+from kvstore.server.services.defragment import defragment
+from kvstore.server.services.published import change_published
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
 from tests.support.kvstore.helpers import fill, until

@@ -21,9 +21,9 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.server import direct
-from kvstore.server.calls import APPLIED_KEY
-from kvstore.server.context import ApiContext
+from kvstore.server.requests import fast_path as direct
+from kvstore.server.requests.calls import APPLIED_KEY
+from kvstore.server.requests.context import ApiContext
 from kvstore.store import Store
 from raft import AckState, NoQuorum, OutcomeUnknown, Overloaded, PolicyUnmet
 from tests.support.kvstore.helpers import until
@@ -286,7 +286,7 @@ async def test_a_write_that_would_time_out_is_refused_and_not_applied(
     ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("ngrpc.serving.ServerLink.would_time_out", lambda *_: True)
+        patch.setattr("ngrpc.rpc.server.ServerLink.would_time_out", lambda *_: True)
         code, message, trailers = await ask(PUT, put(b"a"), timeout=60)
     assert (code, message) == ("RESOURCE_EXHAUSTED", "etcdserver: too many requests")
     assert trailers[APPLIED_KEY] == "no"

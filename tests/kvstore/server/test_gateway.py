@@ -14,8 +14,9 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from kvstore.pb.rpc_pb2 import TxnResponse
-from kvstore.server import build_methods, gateway_json
-from kvstore.server.gateway import ROUTES
+from kvstore.server import build_methods
+from kvstore.server.ports import gateway_json
+from kvstore.server.ports.gateway import ROUTES
 from tests.kvstore.gateway import comparable, post, requested
 from tests.support.etcd import etcd_release, running_etcd
 from tests.support.kvstore.replicas import LocalServer

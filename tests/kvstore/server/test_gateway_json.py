@@ -5,8 +5,8 @@ import json
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.server import gateway_json
-from kvstore.server.gateway import ROUTES, _reply_type
+from kvstore.server.ports import gateway_json
+from kvstore.server.ports.gateway import ROUTES, _reply_type
 
 
 def set_all(message, depth=3):

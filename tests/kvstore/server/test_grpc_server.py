@@ -36,7 +36,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.server import ApiSettings, Call, Method, build_methods
-from kvstore.server.grpc_server import GrpcServer
+from kvstore.server.ports.grpc_server import GrpcServer
 from kvstore.tasks.publication import publish_member
 from tests.support.etcd import ETCDCTL
 from tests.support.kvstore.replicas import LocalServer, LocalStatus

@@ -9,8 +9,8 @@ from http import HTTPStatus
 
 import pytest
 
-from kvstore.server.http import StoreHttpServer
-from ngrpc.http_messages import Request, Response, text_response
+from kvstore.server.ports.http import StoreHttpServer
+from ngrpc.http_server.messages import Request, Response, text_response
 from tests.support.http_client import connected
 
 GET = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n"

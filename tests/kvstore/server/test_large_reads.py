@@ -17,9 +17,10 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.server import ApiContext, build_methods, kv
-from kvstore.server.dispatch import answer, answer_stream
-from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
+from kvstore.server import ApiContext, build_methods
+from kvstore.server.ports.grpc_server import GrpcServer, GrpcServerSettings
+from kvstore.server.requests.dispatch import answer, answer_stream
+from kvstore.server.services import kv
 from tests.support.http2_client import client_of
 from tests.support.kvstore.helpers import everything, fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica

@@ -20,7 +20,7 @@ from kvstore.server import (
     answer_stream,
     build_methods,
 )
-from kvstore.server.leader_monitor import reaches_leader
+from kvstore.server.requests.leader_monitor import reaches_leader
 from kvstore.store import Store
 from tests.support.kvstore.replicas import LocalCall, LocalReplica
 

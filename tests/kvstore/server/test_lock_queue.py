@@ -15,7 +15,7 @@ from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
 from kvstore.server import ApiContext
-from kvstore.server.lock_queue import Candidate, Candidates, prefix_of
+from kvstore.server.services.lock_queue import Candidate, Candidates, prefix_of
 from kvstore.store import Store
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalReplica, command_of

@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import ApiError
 from kvstore.pb.rpc_pb2 import MemberRemoveRequest
 from kvstore.server import ApiContext
-from kvstore.server.cluster import NAME_KEY, ClusterService
+from kvstore.server.services.cluster import NAME_KEY, ClusterService
 from kvstore.store import Store
 from raft import ChangeRefusal, ChangeRefused
 from raft.bootstrap import id_with_name

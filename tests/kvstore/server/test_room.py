@@ -15,7 +15,7 @@ from kvstore.pb.election_pb2 import CampaignRequest, LeaderKey, ProclaimRequest
 from kvstore.pb.lock_pb2 import LockRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.server import ApiContext, answer, build_methods
-from kvstore.server.room import DISK_BYTES_PER_BYTE, FREE_DELETE_BYTES, Limit
+from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, FREE_DELETE_BYTES, Limit
 from kvstore.store import Store
 from tests.support.kvstore.helpers import DELETE_ALL, fill, filled
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica

@@ -9,8 +9,10 @@ import pytest
 from kvstore.errors import ApiError
 from kvstore.mvcc.answer_limits import ANSWERS_BYTES_MAX
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.server import ApiContext, answer, backups, build_methods, large_writes
-from kvstore.server.room import DISK_BYTES_PER_BYTE, Limit
+from kvstore.server import ApiContext, answer, build_methods
+from kvstore.server.requests import large_writes
+from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, Limit
+from kvstore.server.services import backups
 from raft import OutcomeUnknown, Overloaded
 from tests.support.kvstore.helpers import everything, fill
 from tests.support.kvstore.replicas import LocalCall, LocalReplica

@@ -81,9 +81,9 @@ from kvstore.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvstore.server import ApiContext
-from kvstore.server.lease import LeaseService
-from kvstore.server.version import etcd_version
-from kvstore.server.watch import WatchService
+from kvstore.server.requests.version import etcd_version
+from kvstore.server.services.lease import LeaseService
+from kvstore.server.services.watch import WatchService
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
 from kvstore.watch.hub import WatchHub

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.pb.rpc_pb2 import PutRequest, WatchCreateRequest, WatchRequest
 from kvstore.server import ApiContext, ApiSettings
-from kvstore.server import watch as watch_module
+from kvstore.server.services import watch as watch_module
 from kvstore.store import Store
 from raft import NoQuorum
 from tests.kvstore.watching import WatchClient

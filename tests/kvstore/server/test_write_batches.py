@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.server import ApiContext, ApiSettings, build_methods
-from kvstore.server.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
+from kvstore.server.requests.write_batches import BATCH_BYTES_MAX, REQUEST_BYTES_MAX
 from kvstore.store import GROUP_REVISIONS_MAX, Store
 from raft import AckState, Command, Overloaded, PolicyUnmet
 from tests.support.kvstore.helpers import until

@@ -28,9 +28,9 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.server import ApiContext
-from kvstore.server.backups import BACKUPS_MAX, BLOB_BYTES_MAX, BackupService
-from kvstore.server.grpc_server import GrpcServer, GrpcServerSettings
-from kvstore.server.guards import Guards
+from kvstore.server.ports.grpc_server import GrpcServer, GrpcServerSettings
+from kvstore.server.services.backups import BACKUPS_MAX, BLOB_BYTES_MAX, BackupService
+from kvstore.server.services.guards import Guards
 from kvstore.slices import run_at_once
 from kvstore.snapshots.backup import (
     CHUNK_BYTES,

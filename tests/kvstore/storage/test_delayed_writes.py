@@ -13,7 +13,7 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc.keys import EVENT, LATEST
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.server.room import Limit, Room
+from kvstore.server.requests.disk_admission import Limit, Room
 from kvstore.slices import run_at_once
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed

@@ -16,8 +16,8 @@ from kvstore.pb import backup_pb2
 from kvstore.pb.command_pb2 import PACKING_ALLOWED, FormatCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest, StatusRequest
 from kvstore.server import ApiContext
-from kvstore.server.backups import BackupService
-from kvstore.server.maintenance import MaintenanceService
+from kvstore.server.services.backups import BackupService
+from kvstore.server.services.maintenance import MaintenanceService
 from kvstore.snapshots import queries
 from kvstore.storage.footprint import Estimate
 from kvstore.store import Store

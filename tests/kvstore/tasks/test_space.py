@@ -25,9 +25,11 @@ from kvstore.pb.rpc_pb2 import (
     StatusResponse,
     TxnRequest,
 )
-from kvstore.server import ApiContext, alarms, answer, build_methods, room
-from kvstore.server.published import change_published
-from kvstore.server.room import Limit, Shortage
+from kvstore.server import ApiContext, answer, build_methods
+from kvstore.server.requests import alarms
+from kvstore.server.requests import disk_admission as room
+from kvstore.server.requests.disk_admission import Limit, Shortage
+from kvstore.server.services.published import change_published
 from kvstore.storage.leveldb import compact_range
 from kvstore.storage.usage import Usage
 from kvstore.store import Store

@@ -13,7 +13,7 @@ from kvstore.mvcc import deletes
 from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
-from kvstore.server.differences import differences
+from kvstore.server.services.differences import differences
 from kvstore.storage.errors import StateCorrupt
 from kvstore.store import Store, open_or_rebuild
 from kvstore.tasks.state_comparison import StateComparison

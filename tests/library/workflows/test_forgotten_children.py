@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from coordinator.purge import purge
+from coordinator.operations.purge import purge
 from coordinator.storage import records
 from coordinator.storage.children import Parents
 from coordinator.storage.queries import Page

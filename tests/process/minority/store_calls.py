@@ -7,8 +7,8 @@ from contextlib import aclosing
 from unittest import mock
 
 from kvstore.client import Client, Compare, Put, Range, SyncClient, Txn, prefix_range
-from ngrpc import client as channels
-from ngrpc.addresses import parse_target
+from ngrpc.rpc import client as channels
+from ngrpc.sockets.addresses import parse_target
 from tests.process.minority.case import TIMEOUT_S, Case
 
 TTL_S = 30

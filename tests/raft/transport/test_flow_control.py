@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from ngrpc.link import Link
 from ngrpc.options import Settings
+from ngrpc.rpc.link import Link
 from raft import TransportOptions
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from ngrpc import names
+from ngrpc.sockets import names
 from raft.transport.peer_sender import Verdict, probe
 from tests.support.ports import free_ports
 

@@ -13,8 +13,8 @@ import pytest
 from kvstore.client import Client, PermissionDenied
 from kvstore.client.connection import ARCHIVE_LOG
 from kvstore.pb.archive_pb2 import ArchiveLogRequest
-from kvstore.server import archive as service
-from kvstore.server import auth
+from kvstore.server.services import archive as service
+from kvstore.server.services import auth
 from quorumlog_server.archive import archiver, writer
 from quorumlog_server.archive.archiver import Archiver
 from quorumlog_server.archive.catalog import archives_in

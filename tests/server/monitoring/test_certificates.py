@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from kvstore.client import Client
-from ngrpc.expiry import from_pem
-from ngrpc.tls import channel_credentials
+from ngrpc.tls.credentials import channel_credentials
+from ngrpc.tls.expiry import from_pem
 from quorumlog_cli.doctor.certificates import diagnose_certificates, presented, time_left
 from quorumlog_cli.doctor.examination import _numbers, examine
 from quorumlog_cli.doctor.facts import Observation

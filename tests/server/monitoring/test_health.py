@@ -12,7 +12,7 @@ from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server import ApiContext
 from kvstore.store import Store
-from ngrpc.http_messages import Request
+from ngrpc.http_server.messages import Request
 from quorumlog_server.monitoring.monitor import Monitor
 from raft import NoQuorum
 from tests.support.kvstore.replicas import LocalMember, LocalReplica

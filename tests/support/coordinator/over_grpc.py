@@ -13,7 +13,7 @@ import grpc
 from coordinator.api import Settings, build_server
 from coordinator.api.dtm_grpc import GrpcServer
 from coordinator.coordinator import Coordinator
-from ngrpc.listener import Listener
+from ngrpc.sockets.listener import Listener
 
 
 @asynccontextmanager

@@ -16,12 +16,12 @@ from aiohttp import web
 from dtmcli import tcc, utils
 
 from coordinator.acks import AckBarrier, no_policy
-from coordinator.clock import Clock
+from coordinator.clocks.clock import Clock
 from coordinator.coordinator import Coordinator
+from coordinator.dependencies import Dependencies
 from coordinator.participants import Admission, AllowList, Participants
 from coordinator.storage.kv import KV
 from coordinator.storage.store_kv import StoreKV
-from coordinator.tools import Tools
 from kvstore.client import Client
 from kvstore.store import Store
 from tests.support.coordinator.on_etcd import etcd_kv, private_etcd
@@ -84,7 +84,7 @@ async def coordinator_on(store: Store, ack_barrier: AckBarrier = no_policy) -> A
 async def _coordinator_on(kv: KV, ack_barrier: AckBarrier) -> AsyncIterator[Coordinator]:
     participants = Participants(AllowList(["127.0.0.1"]))
     await participants.start()
-    tools = Tools(
+    tools = Dependencies(
         kv=kv,
         clock=Clock(time.monotonic),
         participants=participants,

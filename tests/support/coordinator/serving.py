@@ -11,7 +11,7 @@ from aiohttp.web import BaseRunner
 from yarl import URL
 
 from coordinator.api import Settings, build_server
-from ngrpc.listener import Listener
+from ngrpc.sockets.listener import Listener
 
 
 class ApiServer(BaseTestServer):

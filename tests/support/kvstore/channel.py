@@ -13,11 +13,11 @@ from functools import partial
 from unittest import mock
 
 import ngrpc
-from kvstore.server.direct import allows_fast_path
-from kvstore.server.gate import Gate
-from kvstore.server.grpc_server import GrpcServerSettings, Handlers
+from kvstore.server.ports.gate import Gate
+from kvstore.server.ports.grpc_server import GrpcServerSettings, Handlers
+from kvstore.server.requests.fast_path import allows_fast_path
 from ngrpc import StatusCode
-from ngrpc.handlers import HandlerCallDetails
+from ngrpc.rpc.handlers import HandlerCallDetails
 
 
 def connecting_to(find_server):

@@ -15,12 +15,12 @@ from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import FormatCommand, LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
 from kvstore.server import ApiContext, ApiSettings, build_methods
-from kvstore.server.client_port import ClientPort
-from kvstore.server.grpc_server import GrpcServerSettings
+from kvstore.server.ports.client_port import ClientPort
+from kvstore.server.ports.grpc_server import GrpcServerSettings
 from kvstore.slices import run_at_once
 from kvstore.store import Store
 from kvstore.tasks.lease_expiry import LeaseExpiry
-from ngrpc.http_messages import Request, Response, text_response
+from ngrpc.http_server.messages import Request, Response, text_response
 from raft import (
     AckedResult,
     AckPolicy,

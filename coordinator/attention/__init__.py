@@ -1,0 +1,1 @@
+"""Finds the transactions that need an operator, and sends notices about them."""

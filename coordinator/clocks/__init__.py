@@ -1,0 +1,1 @@
+"""The clocks that all nodes share, and the timeouts of one node."""

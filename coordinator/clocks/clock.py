@@ -1,0 +1,96 @@
+"""The coordinator's own clock. All nodes share it, and it stops while the cluster is down.
+
+Timeouts and backoffs need a time on which all nodes agree. Wall clocks jump and differ, and after an outage
+of the whole cluster every transaction would time out at once. So the primary executor writes its time to the
+store with each heartbeat while there is work. Every node extrapolates from the last value that it saw, but
+only for a few seconds. The clock thus stops when there is no majority or no work.
+
+In an outage, some nodes extrapolate further than others. A node that is then ahead stops its clock until the
+stored one is close again. Otherwise every transaction that it takes over would time out early.
+
+A node that is cut off or catching up has an old value, so its clock may be far behind. The steady clock tells
+it so, and it catches up before it starts a deadline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordinator.clocks.steady_clock import SteadyClock
+
+EXTRAPOLATION_MS_MAX: Final = 5_000
+"""How far the clock runs without a new value from the store. This allows for a few late heartbeats."""
+LEAD_MS_MAX: Final = 500
+"""How far a node may stay ahead of the stored clock after an outage: a value takes time to arrive."""
+CURRENT_MS_MAX: Final = 1_000
+"""While there is work, a node that keeps up has a value that is younger than this."""
+STOP_MS_MIN: Final = 100
+"""A smaller change in the difference from the steady clock is jitter, and no stop."""
+
+
+class Clock:
+    """Milliseconds of activity since the first transaction. The clock is monotonic."""
+
+    def __init__(self, monotonic_s: Callable[[], float]) -> None:
+        self.monotonic_s = monotonic_s
+        self.steady = SteadyClock(monotonic_s)
+        """The clock for waits that an outage must not prolong."""
+        self.last_stored = 0
+        """The last value from the store. The clocks of nodes differ a little, but this is a lower bound for
+        the clock of every node that reads what this node writes now."""
+        self._last = self._floor = 0
+        self._seen_s = monotonic_s()
+        self._stored_stopped_ms = 0
+        """How far the last value from the store was behind the steady clock of its writer."""
+        self._written_steady_ms: int | None = None
+        """When the last value was written, if its reading of the steady clock has arrived with it."""
+
+    def now(self) -> int:
+        silence_ms = int((self.monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
+        now = self._last + (silence_ms if silence_ms < EXTRAPOLATION_MS_MAX else EXTRAPOLATION_MS_MAX)
+        return now if now > self._floor else self._floor
+
+    def at_most(self) -> int:
+        """Return the time from which a new deadline counts. That is later than `now` if the last value has
+        arrived late, since the other nodes have extrapolated from it meanwhile."""
+        return max(self.now(), self.last_stored + min(self._age_ms(), EXTRAPOLATION_MS_MAX))
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the last value is known to be recent. If not, there is no work, or this node is behind."""
+        return self.steady.is_synchronized and self._age_ms() < CURRENT_MS_MAX
+
+    def _age_ms(self) -> int:
+        """Return the time since the last value was written."""
+        written_ms = self._written_steady_ms
+        return self.silence_ms() if written_ms is None else self.steady.now() - written_ms
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the clock stands still until the stored one has caught up."""
+        return self._floor > self._last + self.silence_ms()
+
+    def silence_ms(self) -> int:
+        """Return the time since the last value from the store."""
+        return int((self.monotonic_s() - self._seen_s) * 1000)
+
+    def stopped_ms(self, since: int, since_steady_ms: int) -> int:
+        """Return how long this clock has been stopped since a moment, given by both clocks. The result is
+        negative if this node has extrapolated further than the one that read them."""
+        elapsed_ms = self.steady.at_least() - since_steady_ms
+        return max(elapsed_ms - (self.now() - since), -EXTRAPOLATION_MS_MAX)
+
+    def observe(self, value: int, age_ms: int = 0) -> None:
+        """Synchronize with a value that was written to the store `age_ms` ago, without going backwards."""
+        before, age_ms = self._last + min(self.silence_ms(), EXTRAPOLATION_MS_MAX), max(age_ms, 0)
+        self.last_stored, self._last = value, max(value, before - min(age_ms, EXTRAPOLATION_MS_MAX))
+        self._seen_s, self._written_steady_ms = self.monotonic_s() - age_ms / 1000, None
+
+    def observe_steady(self, steady_ms: int) -> None:
+        """Take the reading of the steady clock that was stored with the last value. If it shows that the
+        stored clock has stopped, give up any lead. Otherwise a value that is behind has only arrived late."""
+        self._written_steady_ms = steady_ms
+        before_ms, self._stored_stopped_ms = self._stored_stopped_ms, steady_ms - self.last_stored
+        if self._stored_stopped_ms - before_ms >= STOP_MS_MIN:
+            self._floor, self._last = self.now(), min(self._last, self.last_stored + LEAD_MS_MAX)

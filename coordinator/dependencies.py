@@ -1,0 +1,61 @@
+"""The dependencies of a node's coordinator: its store, its clocks, and its client for participants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import Final, Protocol
+
+from coordinator.acks import AckBarrier, no_policy
+from coordinator.clocks.clock import Clock
+from coordinator.metrics import Counts
+from coordinator.models import effects_of
+from coordinator.participants import Admission, Answer, Request
+from coordinator.storage.kv import KV, DeleteRange
+from coordinator.transaction import Status, Transaction
+
+HEARTBEAT_TIMEOUT_S: Final = 1.0
+"""An executor is fenced after this long without a heartbeat, unless the store needs more time."""
+ID_RETENTION_S: Final = 7 * 86_400
+
+
+class Participants(Protocol):
+    async def call(self, request: Request) -> Answer: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Dependencies:
+    """The dependencies that all transactions of a node share. Tests and simulations substitute their own."""
+
+    kv: KV
+    clock: Clock
+    participants: Participants
+    admission: Admission
+    random: Random
+    unix_ms: Callable[[], int]
+    node: str
+    """The name of this member, for the timeline."""
+    counts: Counts = field(default_factory=Counts)
+    ack_barrier: AckBarrier = no_policy
+    heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
+    """After how long without a heartbeat this node fences another executor."""
+    delete_range: DeleteRange | None = None
+    """Only for a store that refuses the coordinator's writes while it is full."""
+    id_retention_s: int = ID_RETENTION_S
+    """How long the id and the outcome of a transaction are remembered after it has been removed."""
+
+    async def update_clocks(self) -> None:
+        """Catch up with the store, unless the clocks are known to be current. Raises KVUnavailable.
+
+        Call this before starting a deadline or a timer, so that it counts from when the cluster accepts it.
+        """
+        if not self.clock.is_current:
+            await self.kv.catch_up()
+
+    def finish(self, transaction: Transaction) -> None:
+        """Record that a transaction has finished now, and what is left of its work if it has failed."""
+        if transaction.status is Status.FAILED:
+            transaction.effects = effects_of(transaction)
+        transaction.finished_unix_ms = self.unix_ms()
+        transaction.finished_steady_ms = self.clock.steady.now()

@@ -1,0 +1,1 @@
+"""The requests and repairs that change transactions outside their normal execution."""

@@ -1,0 +1,111 @@
+"""Counts the calls on a client port, by gRPC and as JSON, and drains them when the member stops."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import asynccontextmanager
+
+from kvstore.errors import SERVER_STOPPED, Code
+from kvstore.server.requests.calls import AnyMethod, BidiMethod, Method, StreamMethod
+
+QUIET_S = 0.15
+"""A draining server closes after this much idle time. If a request races with the close, its client gets no
+answer and must assume that it may have been applied."""
+
+QUIET_POLL_S = 0.01
+
+
+class Calls:
+    """Counts the calls of one method, for monitoring and for draining; `with calls:` counts one call, at the
+    cost of two additions and a clock read."""
+
+    __slots__ = ("ended", "failed", "kind", "last_s", "started")
+
+    def __init__(self, method: AnyMethod | None = None) -> None:
+        self.kind = (
+            "bidi_stream"
+            if isinstance(method, BidiMethod)
+            else "server_stream"
+            if isinstance(method, StreamMethod)
+            else "unary"
+        )
+        """The kind of RPC, as etcd's metrics label it."""
+        self.started = 0
+        self.ended = 0
+        self.failed: dict[Code, int] = {}
+        """How many of `ended` failed, by code."""
+        self.last_s = -math.inf
+        """When the last call ended, by time.monotonic."""
+
+    def __enter__(self) -> None:
+        self.started += 1
+
+    def __exit__(self, *_: object) -> None:
+        self.ended += 1
+        self.last_s = time.monotonic()
+
+    def fail(self, code: Code) -> None:
+        """Count the current call as failed with `code`."""
+        self.failed[code] = self.failed.get(code, 0) + 1
+
+    @property
+    def succeeded(self) -> int:
+        return self.ended - sum(self.failed.values())
+
+
+def counted_path(method: AnyMethod) -> str:
+    return (isinstance(method, Method) and method.counted_as) or method.path
+
+
+class Gate:
+    """Decides whether new requests are accepted, and tells when the last one has ended."""
+
+    __slots__ = ("_endless", "calls", "is_closed")
+
+    def __init__(self, methods: Mapping[str, AnyMethod]) -> None:
+        self.is_closed = False
+        self.calls = {
+            path: Calls(method) for path, method in methods.items() if counted_path(method) == method.path
+        }
+        """By `counted_path`."""
+        self._endless: set[asyncio.Timeout] = set()
+
+    def close(self) -> None:
+        """Refuse requests, and end the streams that would never end."""
+        self.is_closed = True
+        for ending in self._endless:
+            ending.reschedule(0)
+
+    @asynccontextmanager
+    async def until_closed(self) -> AsyncGenerator[None, None]:
+        """Let the block run until the gate closes. Raises ApiError then: whatever it has written, the
+        client may retry the call at another member."""
+        try:
+            async with asyncio.timeout(0 if self.is_closed else None) as ending:
+                self._endless.add(ending)
+                yield
+        except TimeoutError:
+            if ending.expired():
+                raise SERVER_STOPPED.error(applied="unknown") from None
+            raise
+        finally:
+            self._endless.discard(ending)
+
+    def admit(self, method: AnyMethod | None = None) -> None:
+        """Raises ApiError once the server refuses requests."""
+        if self.is_closed and not (isinstance(method, Method) and method.is_always_served):
+            raise SERVER_STOPPED.error()
+
+    async def wait_quiet(self, timeout_s: float) -> None:
+        """Return when no request is in flight and none has been for a while; at the latest after
+        `timeout_s`."""
+        end_s = time.monotonic() + timeout_s
+        while (now_s := time.monotonic()) < end_s:
+            if all(
+                each.started == each.ended and now_s - each.last_s >= QUIET_S for each in self.calls.values()
+            ):
+                return
+            await asyncio.sleep(QUIET_POLL_S)

@@ -1,0 +1,457 @@
+"""What all handlers share: admission of a request, its timeout, and access to the log.
+
+A handler first has `ApiContext` admit its request. Then it either proposes the request as a command, or waits
+at the read barrier and reads the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Protocol, TypeVar, cast
+
+from google.protobuf.message import Message
+
+from kvstore.auth.tokens import Tokens
+from kvstore.commands import FIRST_KINDS_MAX, CommandKind
+from kvstore.errors import (
+    NO_LEADER,
+    REQUEST_TOO_LARGE,
+    TIMEOUT,
+    ApiError,
+    Fault,
+    Trailers,
+    applied_fault,
+    from_raft,
+)
+from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
+from kvstore.pb.ack_pb2 import Recovery
+from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
+from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_barrier, ack_wait_s, is_slow
+from kvstore.results import LeaderAcked, Result, revision_of
+from kvstore.server.requests import alarms, command_kinds
+from kvstore.server.requests.access import Access, OptimisticCall
+from kvstore.server.requests.ack_metadata import (
+    ACK_KEY,
+    check_leader_ack,
+    check_possible,
+    leader_trailers,
+    parse_ack_options,
+    policy_unmet,
+    trailers_of,
+)
+from kvstore.server.requests.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
+from kvstore.server.requests.disk_admission import Room
+from kvstore.server.requests.large_writes import LargeWrites
+from kvstore.server.requests.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
+from kvstore.server.requests.version import learner_refusal
+from kvstore.server.requests.write_batches import REQUEST_BYTES_MAX, Write, WriteBatches, command_of
+from kvstore.store import Store
+from kvstore.watch.hub import WatchHub
+from raft import AckedResult, PolicyUnmet, RaftError
+
+MIB = 1024 * 1024
+
+T = TypeVar("T")
+
+
+class _HasHeader(Protocol):
+    @property
+    def header(self) -> ResponseHeader: ...
+
+
+Answer = TypeVar("Answer", bound=_HasHeader)
+
+DEADLINE_SHARE = 0.9
+"""The fraction of a client's deadline that a wait may use. The response must arrive before the deadline, so
+that the client gets our "request timed out", which says whether a write may have been applied, and not just
+its own DeadlineExceeded."""
+
+DEADLINE_MARGIN_S = 0.15
+"""A wait ends at least this long before the deadline, but may always use half of the remaining time. The log
+checks deadlines once a tick, so a wait may last two ticks too long."""
+
+REVISION_POLL_S = 0.05
+"""How often a read that waits for a revision checks whether it has arrived, or the leader is lost."""
+
+
+@dataclass(frozen=True, slots=True)
+class ApiSettings:
+    max_request_bytes: int = MIB * 3 // 2
+    """The size limit for a request that goes into the log (etcd: 1.5 MiB)."""
+    max_txn_ops: int = 128
+    """The limit for comparisons or operations in a branch of a txn, nested txns included (etcd: 128)."""
+    election_timeout_s: float = 1.0
+    allows_leader_ack: bool = False
+    """Allow requests that only the leader has acknowledged. Such writes may be lost."""
+    strict_reconfig_check: bool = True
+    """Refuse a change of the membership after which the running members would not be a majority."""
+    has_peer_tls: bool = False
+    """All members use TLS among themselves: their URLs are shown, and given, with https."""
+
+    progress_interval_s: float = 600.0
+    """How often idle watches get a progress notification, if they ask for it (etcd: 10 minutes)."""
+
+    quota_backend_bytes: int = 0
+    """For the status of this member (kvstore.tasks.space); 0: none."""
+    release: str = ""
+    """The version of the program, for the status of this member."""
+    reserved_prefix: bytes = b""
+    """Clients may change keys that begin with this only as a repair (kvstore.server.requests.reserved)."""
+    auth_token_ttl_s: float = 300.0
+    """How long a token stays valid without being used (etcd: 5 minutes)."""
+    auth_allow_anonymous: tuple[str, ...] = ()
+    """The requests that need no login: keys of kvstore.server.requests.access_rules.ANONYMOUS."""
+
+    @property
+    def reply_bytes_max(self) -> int:
+        """The size limit for the events in one watch response, if the client accepts fragments (as in
+        etcd)."""
+        return self.max_request_bytes + 512 * 1024
+
+    @property
+    def request_timeout_s(self) -> float:
+        """How long a request may wait for the log: etcd's rule, long enough for an election."""
+        return 5.0 + 2 * self.election_timeout_s
+
+
+@contextmanager
+def logged_if_applied(log: Callable[[], None]) -> Iterator[None]:
+    """Call `log` if the write in the block was applied, even if its client gets an error, as under an unmet
+    ack policy."""
+    try:
+        yield
+    except ApiError as error:
+        if error.applied == "yes":
+            log()
+        raise
+    log()
+
+
+class ApiContext:
+    """What handlers work with: a replica, its store, and the settings."""
+
+    def __init__(self, store: Store, replica: Replica, settings: ApiSettings | None = None) -> None:
+        self.store = store
+        self.replica = replica
+        self.settings = settings or ApiSettings()
+        self.publishing = asyncio.Lock()
+        """Held while what this member publishes changes (kvstore.tasks.publication)."""
+        self._kind_locks: defaultdict[CommandKind, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._large_writes = LargeWrites(self.settings.request_timeout_s)
+        self._answers = AnswerMemory()
+        self._only_header = PutResponse()
+        self._header, self._header_facts = b"", (-1, -1)
+        self.write_batches = WriteBatches(
+            replica, self.settings.max_request_bytes, self.settings.max_txn_ops, self.settings.reserved_prefix
+        )
+        self.watches = WatchHub(store, self.settings.reply_bytes_max, lambda: bool(replica.leader))
+        """The watches of all clients. Consumers within this process follow `store.feed` instead."""
+        self.shortages: Mapping[int, int] = {}
+        """Members without space for new writes, and why (kvstore.server.requests.disk_admission.Shortage)."""
+        self.update_shortages: Callable[[], None] = lambda: None
+        """Updates `shortages` and `room` from what is published, without waiting for the next measurement."""
+        self.differing: frozenset[int] = frozenset()
+        """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
+        self.initial_names: dict[int, str] = {}
+        """The names of the members with which the cluster began, by id."""
+        self.recovery: Recovery | None = None
+        """How this member's cluster was recovered from another one (kvstore.server.services.ack_status)."""
+        self.restored_from = (0, 0)
+        """The cluster id and the revision of the backup that the cluster was restored from, if any."""
+        self.activity = 0
+        """Rises whenever a request arrives, and whenever clients are answered."""
+        store.client_activity = lambda: self.activity
+        self.last_backup_unix_s = 0.0
+        """When the newest backup began that this process has sent to its end; 0 if there is none."""
+        self.last_archived_unix_s = 0.0
+        """When an archiver last told this process that it is up to date; 0 if none has."""
+        self.room = Room(store, lambda: len(replica.members), lambda: self.update_shortages())
+        self.reserved = ReservedKeys(self.settings.reserved_prefix)
+        tokens = Tokens(self.settings.auth_token_ttl_s)
+        self.access = Access(store, replica, self.reserved, tokens, self._before_checked_write)
+
+    def fill_header(self, header: ResponseHeader, revision: int = 0) -> None:
+        """Complete the header of a top-level answer. `revision` 0 leaves it as it is.
+
+        The term must be this member's true one: Patroni refuses a member whose term goes back.
+        """
+        self.activity += 1
+        replica = self.replica
+        header.cluster_id = replica.cluster_id
+        header.member_id = replica.node_id
+        header.raft_term = replica.term
+        if revision:
+            header.revision = revision
+
+    def encoded_header(self, revision: int) -> bytes:
+        """Return a serialized answer of any type with only its header. Protobuf merges concatenated messages,
+        so the other fields may follow."""
+        self.activity += 1
+        facts = revision, self.replica.term
+        if facts != self._header_facts:
+            header = self._only_header.header
+            header.cluster_id, header.member_id = self.replica.cluster_id, self.replica.node_id
+            header.revision, header.raft_term = self._header_facts = facts
+            self._header = self._only_header.SerializeToString()
+        return self._header
+
+    def with_header(self, answer: Answer, revision: int = 0) -> Answer:
+        """Complete the header of `answer`, and return it."""
+        self.fill_header(answer.header, revision)
+        return answer
+
+    def admits_any_call(self) -> bool:
+        """Return whether `admit` has nothing to check. The fast path serves requests only then.
+
+        Every request passes here first. From then on, long work leaves it a share of the loop."""
+        self.activity += 1
+        return bool(self.replica.leader) and not self.replica.is_learner
+
+    def admits_any_write(self, size_bytes: int) -> bool:
+        """Return whether no size limit, alarm, damage or lack of space concerns a write of this size. Then
+        both paths skip these checks. Otherwise the general path decides."""
+        return (
+            size_bytes <= self.settings.max_request_bytes
+            and self.room.is_plenty
+            and not (self.store.alarms or self.differing or self.store.damage.values)
+        )
+
+    def admit(self, call: Call, *, for_learners: bool = False) -> None:
+        """Refuse at once what this member cannot serve. A learner refuses nearly everything. While no leader
+        is known, any member refuses everything if the client asks for that (`hasleader`)."""
+        if self.admits_any_call():
+            return
+        if not for_learners and self.replica.is_learner:
+            raise learner_refusal(call)
+        if call.metadata("hasleader") == "true" and not self.replica.leader:
+            raise NO_LEADER.error()
+
+    def hints(self) -> Trailers:
+        """Return the trailers that any response may carry."""
+        return SLOW_TRAILERS if is_slow(self.replica) else ()
+
+    def share_for(self, call: Call) -> AnswerShare:
+        """Return the object that counts the memory of the answer to a read."""
+        return AnswerShare(self._answers, call.when_sent)
+
+    async def propose(
+        self,
+        kind: CommandKind,
+        call: Call,
+        request: Message | None = None,
+        *,
+        data: bytes | None = None,
+        timeout_s: float = 0.0,
+        tag: bytes = b"",
+    ) -> Result:
+        """Propose the request, wait until it is applied, and return the store's result. Raises ApiError.
+
+        The log gets `data`, or else `call.request_bytes`. `request` is their parsed form, which is only
+        checked: against alarms, reserved keys and free disk space. `timeout_s` replaces the timeout that
+        follows from the call's deadline. `tag` puts the write into a session.
+
+        If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
+        trailers that report them. If `request` is simple enough, the client may ask for the leader's
+        acknowledgement alone. Then this returns LeaderAcked.
+        """
+        data = call.request_bytes if data is None else data
+        if narrowed := self.reserved.guard(request, call):
+            write = partial(self._propose_narrowed, narrowed, call, tag)
+        else:
+            write = partial(self._propose_if_it_fits, kind, call, request, request, data, tag, timeout_s)
+        if REQUEST_BYTES_MAX < len(data) <= self.settings.max_request_bytes:
+            result, trailers = await self._large_writes.run(write, len(data), self._queue_timeout_s(call))
+        else:
+            result, trailers = await write()
+        if isinstance(call, OptimisticCall):  # its handler has had an effect now, and must not run again
+            call.precondition = None
+        if trailers := trailers + self.hints():
+            call.set_trailers(trailers)
+        return result
+
+    async def propose_idempotent(
+        self, kind: CommandKind, call: Call, request: Message, already_done: Fault
+    ) -> int:
+        """Propose a write that the store refuses with `already_done` the second time, and return the
+        revision. For a client's retry, that refusal is a success, once the ack policy is met."""
+        try:
+            return revision_of(await self.propose(kind, call, request, data=request.SerializeToString()))
+        except ApiError as error:
+            if error.message != already_done.message or call.metadata(RETRY_KEY) is None:
+                raise
+        revision = self.store.revision
+        try:
+            await ack_barrier(self.replica, self.write_timeout_s(call))
+        except PolicyUnmet as error:
+            raise policy_unmet(error, revision) from error
+        except RaftError as error:
+            raise self.api_error(error) from error
+        return revision
+
+    async def _propose_narrowed(self, narrowed: Narrowed, call: Call, tag: bytes) -> tuple[Result, Trailers]:
+        """Propose a request without the reserved keys that it would delete."""
+        reserved, (asked, proposed) = self.reserved, narrowed
+        has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
+        data = proposed.SerializeToString()
+        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, asked, proposed, data, tag)
+        result, was_executed = reserved.result(narrowed, result)
+        if has_reserved_keys and was_executed:
+            trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)
+        return result, trailers
+
+    async def _propose_if_it_fits(
+        self,
+        kind: CommandKind,
+        call: Call,
+        asked: Message | None,
+        proposed: Message | None,
+        data: bytes,
+        tag: bytes,
+        timeout_s: float = 0.0,
+    ) -> tuple[Result, Trailers]:
+        """`asked` is the client's request, and `proposed` the one that `data` holds."""
+        if self.admits_any_write(len(data)):
+            return await self._propose(kind, call, asked, data, tag, timeout_s)
+        if len(data) > self.settings.max_request_bytes:
+            raise REQUEST_TOO_LARGE.error()
+        if self.store.alarms or self.differing:
+            await alarms.check_write(self, kind, proposed, call)
+        if self.store.damage.values:
+            await self.store.check_values(proposed)
+        if self.shortages:
+            self.update_shortages()  # another member may just have freed its space
+        if self.room.is_plenty:
+            return await self._propose(kind, call, asked, data, tag, timeout_s)
+        needed_bytes = await self.room.needed_bytes(proposed, len(data))
+        await self.room.wait(needed_bytes, self._queue_timeout_s(call))
+        with self.room.taken(needed_bytes, self.settings.request_timeout_s):
+            return await self._propose(kind, call, asked, data, tag, timeout_s)
+
+    async def _propose(
+        self,
+        kind: CommandKind,
+        call: Call,
+        request: Message | None,
+        data: bytes,
+        tag: bytes,
+        timeout_s: float,
+    ) -> tuple[Result, Trailers]:
+        if kind > FIRST_KINDS_MAX:
+            await self.allow(kind, call)
+        asked = call.metadata_under(ACK_KEY)
+        options = parse_ack_options(asked) if asked else None
+        replica = self.replica
+        timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
+        precondition = call.precondition if isinstance(call, OptimisticCall) else None
+        command = partial(command_of, kind, data, tag, precondition)
+        try:
+            if options is None:
+                if batch_kind := self.write_batches.validate(kind, data):
+                    proposed: asyncio.Future[AckedResult] = asyncio.get_running_loop().create_future()
+                    write = Write(batch_kind, kind, data, tag, precondition, timeout_s, proposed)
+                    self.write_batches.propose(write)
+                else:
+                    proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s)
+            elif options.is_leader:
+                check_leader_ack(request, is_allowed=self.settings.allows_leader_ack)
+                acked = await replica.propose_leader_acked(command(), timeout_s=timeout_s)
+                return LeaderAcked(), leader_trailers(acked)
+            else:
+                check_possible(options.request, replica.acks)
+                proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s, ack=options.request)
+            done = await proposed
+        except RaftError as error:
+            raise self.api_error(error) from error
+        # `done` reflects the policy at apply time: one may have been set since the request arrived.
+        return cast(Result, done.result), () if options is None and done.state is None else trailers_of(done)
+
+    async def allow(self, kind: CommandKind, call: Call) -> None:
+        """Return when the log may hold commands of `kind`. Raises ApiError."""
+        try:
+            await command_kinds.allow(self, kind, self._kind_locks[kind], partial(self.timeout_s, call))
+        except RaftError as error:
+            raise self.api_error(error) from error
+
+    def api_error(self, error: RaftError) -> ApiError:
+        """Return the client's error for a request that failed in the Raft layer."""
+        if isinstance(error, PolicyUnmet):
+            return policy_unmet(error, revision_of(cast(Result, error.result)))
+        return from_raft(error, leader_known=bool(self.replica.leader))
+
+    async def read_barrier(self, call: Call) -> None:
+        """Wait until the state here includes everything committed before this call: then reads are
+        linearizable. Raises ApiError."""
+        try:
+            await self.replica.read_barrier(timeout_s=self.timeout_s(call))
+        except RaftError as error:
+            raise self.api_error(error) from error
+        self.access.has_caught_up = True
+
+    async def wait_for_revision(self, revision: int, call: Call) -> None:
+        """Wait for a revision that another member may have acknowledged already. Return without it if a read
+        barrier shows that none has, or if there is no leader to ask. Raises ApiError."""
+
+        def is_awaited() -> bool:
+            return revision > self.store.revision and bool(self.replica.leader)
+
+        if not is_awaited():
+            return
+        barrier = asyncio.create_task(self.read_barrier(call))
+        try:
+            while is_awaited():
+                if barrier.done():
+                    return barrier.result()
+                await asyncio.wait([barrier], timeout=REVISION_POLL_S)
+        finally:
+            barrier.cancel()
+
+    async def _before_checked_write(self, call: Call) -> None:
+        self.admit(call)
+        await self.read_barrier(call)
+
+    async def wait_applied(
+        self,
+        work: Awaitable[T],
+        call: Call,
+        *,
+        unfinished: str = "the write is applied, and what follows from it is not done yet",
+    ) -> T:
+        """Wait for work that follows from an applied write; return its result. Raises ApiError, with the text
+        `unfinished` if the client's deadline comes first."""
+        left = call.time_left_s()
+        try:
+            async with asyncio.timeout(None if left is None else max(left, 0) * DEADLINE_SHARE):
+                return await work
+        except TimeoutError:
+            raise applied_fault(unfinished) from None
+
+    def write_timeout_s(self, call: Call | DirectCall | None = None, ack_ms: int | None = None) -> float:
+        """Like `timeout_s`, but long enough for the ack policy's timeout, or the write's own, `ack_ms`."""
+        wait_s = ack_wait_s(self.replica)
+        if ack_ms is not None:
+            wait_s = max(wait_s, min(ack_ms / 1000, ACK_WAIT_S_MAX))
+        longest = self.settings.request_timeout_s
+        if wait_s:  # a new leader waits for the whole timeout again before it degrades the policy
+            longest = max(longest, 2 * wait_s + self.settings.election_timeout_s)
+        return longest if call is None else self.timeout_s(call, longest)
+
+    def _queue_timeout_s(self, call: Call) -> float:
+        """Return how long a write may wait before it is proposed: until shortly before its deadline, or for
+        the request timeout if it has none. Raises ApiError if no time is left."""
+        return self.timeout_s(call, call.time_left_s() or 0.0)
+
+    def timeout_s(self, call: Call | DirectCall, longest: float = 0.0) -> float:
+        """Return how long this request may wait for the log, which `raft` enforces (Proposals.expire). Raises
+        ApiError if no time is left."""
+        longest = longest or self.settings.request_timeout_s
+        left = call.time_left_s()
+        if left is None:
+            return longest
+        if left <= 0:
+            raise TIMEOUT.error()
+        return min(longest, left * DEADLINE_SHARE, max(left - DEADLINE_MARGIN_S, left / 2))

@@ -1,0 +1,101 @@
+"""Ends the streams of clients that require a leader (`hasleader`) once this member reaches none.
+
+A member that is cut off sends no events and renews no leases. Its clients notice only if their streams end:
+they then reconnect to another member, in time to keep their leases.
+
+That concerns every stream without an end of its own: watches, lease renewals, and observers of elections. A
+backup needs no leader once it has begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Any, Final
+
+from kvstore.errors import NO_LEADER
+from kvstore.replica import Replica
+from kvstore.server.requests.calls import AnyMethod, BidiMethod, Call, Reply, StreamMethod
+
+LEADERLESS_ELECTIONS: Final = 3
+"""The streams end after this many election timeouts without a leader, as in etcd."""
+
+
+def reaches_leader(replica: Replica) -> bool:
+    """Return whether this member leads, or can send to the leader. To hear the leader is not enough: that
+    soon stops sending entries to a follower that acknowledges none."""
+    return replica.leader == replica.node_id or replica.leader in replica.status().connected
+
+
+class _Stream:
+    __slots__ = ("is_ended", "opened_s", "waiter")
+
+    def __init__(self, opened_s: float) -> None:
+        self.opened_s = opened_s
+        self.is_ended = False
+        self.waiter: asyncio.Task[Any] | None = None
+        """The task that waits for the next reply; None while a reply is being sent."""
+
+    def end(self) -> None:
+        if not self.is_ended and self.waiter is not None:
+            self.waiter.cancel()
+        self.is_ended = True
+
+
+class LeaderMonitor:
+    def __init__(self, has_leader: Callable[[], bool], election_timeout_s: float) -> None:
+        self._has_leader = has_leader
+        self._election_timeout_s = election_timeout_s
+        self._streams: set[_Stream] = set()
+        self._task: asyncio.Task[None] | None = None
+        """Runs while there are streams."""
+
+    def monitor(self, method: AnyMethod) -> AnyMethod:
+        """Return `method` such that its streams end without a leader, if their clients ask for that."""
+        if not (isinstance(method, BidiMethod) or (isinstance(method, StreamMethod) and method.is_endless)):
+            return method
+
+        def handler(requests: Any, call: Call) -> AsyncGenerator[Reply, None]:
+            replies = method.handler(requests, call)
+            return self._until_leaderless(replies) if call.metadata("hasleader") == "true" else replies
+
+        return method._replace(handler=handler)
+
+    async def _until_leaderless(self, replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Reply, None]:
+        """Yield `replies`. This cancels a wait as `asyncio.timeout` does, which is too slow for each event
+        of a watch."""
+        stream = _Stream(asyncio.get_running_loop().time())
+        self._streams.add(stream)
+        self._task = self._task or asyncio.create_task(self._run())
+        try:
+            async with aclosing(replies):
+                stream.waiter = asyncio.current_task()
+                async for reply in replies:
+                    stream.waiter = None
+                    yield reply
+                    if stream.is_ended:
+                        break
+                    stream.waiter = asyncio.current_task()
+        except asyncio.CancelledError:
+            if not (stream.is_ended and stream.waiter is not None and stream.waiter.uncancel() == 0):
+                raise
+        finally:
+            self._streams.remove(stream)
+            if not self._streams:
+                self._task.cancel()
+                self._task = None
+        if stream.is_ended:
+            raise NO_LEADER.error(applied="unknown")  # a renewal may be in the log
+
+    async def _run(self) -> None:
+        now_s = asyncio.get_running_loop().time
+        leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * self._election_timeout_s
+        while True:
+            await asyncio.sleep(self._election_timeout_s / 2)
+            if self._has_leader():
+                leader_s = now_s()
+                continue
+            for stream in self._streams:
+                if now_s() - max(leader_s, stream.opened_s) >= limit_s:
+                    stream.end()

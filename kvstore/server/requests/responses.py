@@ -1,0 +1,45 @@
+"""Builds the responses to writes and gets, for the fast path (direct.py) and the general one (kv.py)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.commands import CommandKind
+from kvstore.errors import SESSION_EXPIRED
+from kvstore.mvcc.ranges import encoded_items
+from kvstore.pb.rpc_pb2 import PutResponse, RangeResponse
+from kvstore.results import RESPONSE_TYPES, LeaderAcked, Result, Revision, WriteResponse
+from kvstore.server.requests.context import ApiContext
+
+_COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
+
+
+def write_response(context: ApiContext, kind: CommandKind, result: Result) -> WriteResponse:
+    """Return the response to a put, delete or txn. Raises ApiError."""
+    response_type = RESPONSE_TYPES[kind]
+    if isinstance(result, Revision) and response_type is PutResponse:
+        return context.with_header(response_type(), result)
+    if isinstance(result, response_type):
+        return context.with_header(result)
+    if isinstance(result, LeaderAcked):
+        return context.with_header(response_type())
+    raise SESSION_EXPIRED.error()  # its session has stored this for the same bytes, sent to another method
+
+
+def encoded_write_response(context: ApiContext, kind: CommandKind, result: Result) -> bytes:
+    """Like `write_response`, but serialized. That of a plain put is only a header."""
+    if isinstance(result, Revision) and kind == CommandKind.PUT:
+        return context.encoded_header(result)
+    return write_response(context, kind, result).SerializeToString()
+
+
+def get_response(context: ApiContext, key: bytes) -> bytes:
+    """Return the response to a read of one key, as of now. Raises ValueUnavailable."""
+    header, stored = context.encoded_header(context.store.revision), context.store.get_nowait(key)
+    return header if stored is None else header + encoded_items([(key, stored)]) + _COUNT_OF_ONE
+
+
+def small_range_response(context: ApiContext, request: bytes) -> bytes | None:
+    """Return the response to a serialized RangeRequest, as of now; None if it needs a scan."""
+    body = context.store.range_nowait(request)
+    return None if body is None else context.encoded_header(context.store.revision) + body

@@ -1,0 +1,112 @@
+"""What operators are told about the ack policy: who keeps it from being met, and whether a recovery has
+suspended it.
+
+A cluster that was made from a backup or from one surviving member begins without a policy. Its first members
+publish a `Recovery` that says so. That is shown while the policy is off, unless some member has published
+that an operator has dismissed it. Published records outlive their members, and no backup has them.
+A backup only names the policy, so that a restore knows whether there is anything to decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from kvstore.pb.ack_pb2 import AckHealth, Recovery
+from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.server.requests.context import ApiContext
+from raft import AckPolicy, AckState
+
+ACK_POLICY: Final = "ack policy"
+"""How each line about the policy in a member's status begins."""
+
+
+def health(context: ApiContext) -> AckHealth:
+    """Return `raft.AckHealth` with the names of the members."""
+    found = context.replica.ack_stats.health
+    if found.is_met is not False:
+        return AckHealth(is_met=found.is_met)
+    names = member_names(context)
+    timeout_s = context.replica.acks.settings.policy.wait_timeout_ms / 1000
+    slow = f"takes longer than {timeout_s:g} s to acknowledge a write"
+    problems = sorted(
+        (names.get(member, f"{member:x}"), slow if member in found.slow else "is down, cut off or recovering")
+        for member in found.absent | found.slow
+    )
+    reason = "; ".join(map(" ".join, problems)) or "the cluster lacks the members that it requires"
+    return AckHealth(is_met=False, blocked_by=[name for name, _ in problems], reason=reason)
+
+
+def member_names(context: ApiContext) -> dict[int, str]:
+    """Return each member's name, or its id if it has published none."""
+    published = _published(context)
+    return {i: (i in published and published[i].name) or f"{i:x}" for i in context.replica.members}
+
+
+def pending_recovery(context: ApiContext) -> Recovery | None:
+    """Return the recovery after which an operator has yet to decide on a policy."""
+    if context.replica.acks.settings.policy.is_on:
+        return None
+    return undismissed_recovery(_published(context), context.recovery)
+
+
+def undismissed_recovery(published: Mapping[int, PublishRequest], own: Recovery | None) -> Recovery | None:
+    """`own`: that of this member, which it may not have published yet."""
+    if any(record.has_dismissed_recovery for record in published.values()):
+        return None
+    return next((record.recovery for record in published.values() if record.HasField("recovery")), own)
+
+
+def suspended_policy(context: ApiContext) -> str:
+    """Return the policy that a recovery has suspended, as flags of `quorumlog ack set`; or ""."""
+    recovery = pending_recovery(context)
+    return "" if recovery is None else recovery.policy
+
+
+def policy_to_back_up(policy: AckPolicy, undismissed: Recovery | None) -> str | None:
+    """Return the `SnapshotSummary.ack_policy` of a cluster that has this policy, and this recovery."""
+    if policy.is_on or undismissed is None:
+        return policy_flags(policy)
+    return undismissed.policy or None
+
+
+def own_policy_to_back_up(context: ApiContext) -> str | None:
+    return policy_to_back_up(context.replica.acks.settings.policy, pending_recovery(context))
+
+
+def policy_flags(policy: AckPolicy) -> str:
+    """Return the flags of `quorumlog ack set` that give a new cluster this policy; empty if it is off."""
+    if not policy.is_on:
+        return ""
+    defaults = _flags(AckPolicy())
+    return " ".join(flag for flag in _flags(policy) if flag not in defaults)
+
+
+def _flags(policy: AckPolicy) -> list[str]:
+    required = policy.requirement
+    return [
+        f"--replicas {required.replicas}",
+        *(f"--require {rule}" for rule in required.rules),
+        f"--stage {required.stage.value}",
+        "--count-learners" if required.counts_learners else "--no-count-learners",
+        f"--wait-point {policy.wait_point.value}",
+        f"--wait-timeout {policy.wait_timeout_ms}ms",
+        f"--on-timeout {policy.on_timeout.value}",
+        "--wait-no-replica" if policy.wait_no_replica else "--no-wait-no-replica",
+        f"--recover-hold {policy.recover_hold_ms}ms",
+    ]
+
+
+def status_lines(context: ApiContext) -> Iterator[str]:
+    """Yield what is wrong with the policy, for a member's status."""
+    state = context.replica.acks.settings.state
+    if state is not AckState.SYNC:
+        yield f"{ACK_POLICY} {state.value}"
+    if reason := health(context).reason:
+        yield f"{ACK_POLICY} unmet: {reason}"
+    if suspended_policy(context):
+        yield f"{ACK_POLICY} suspended by a recovery"
+
+
+def _published(context: ApiContext) -> Mapping[int, PublishRequest]:
+    return {} if context.store.is_lost else context.store.published_members()

@@ -1,0 +1,140 @@
+"""quorumlogpb.Archive: the log and the state, for a continuous backup (quorumlog_server.archive).
+
+The archiver polls for the log. So a member keeps nothing for it, neither a queue nor entries, and every
+response has passed a read barrier: a member that is cut off cannot pass for an idle cluster.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvstore.auth.checked import split_checked
+from kvstore.commands import KIND_BYTES, PREFIXES, CommandKind
+from kvstore.errors import TOO_MANY_REQUESTS
+from kvstore.pb.archive_pb2 import (
+    ArchiveBaseRequest,
+    ArchiveBaseResponse,
+    ArchiveHeader,
+    ArchiveLogRequest,
+    ArchiveLogResponse,
+    ArchiveOrigin,
+    ArchiveRecord,
+)
+from kvstore.pb.auth_state_pb2 import AuthCommand
+from kvstore.server.requests.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.services.ack_status import own_policy_to_back_up
+from kvstore.server.services.backups import BACKUPS_MAX, paced
+from raft import Compacted, Node, SnapshotSource
+
+_AUTH: Final = PREFIXES[CommandKind.AUTH]
+
+
+class ArchiveService:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._bases = 0
+        """How many bases are being sent."""
+
+    def methods(self) -> list[AnyMethod]:
+        return [
+            Method("/quorumlogpb.Archive/Log", ArchiveLogRequest, self.log),
+            StreamMethod("/quorumlogpb.Archive/Base", ArchiveBaseRequest, self.base, is_bulk=True),
+        ]
+
+    async def log(self, request: ArchiveLogRequest, call: Call) -> Reply:
+        context = self._context
+        context.admit(call, for_learners=True)
+        await context.read_barrier(call)
+        if request.is_up_to_date:
+            context.last_archived_unix_s = time.time()
+        record = ArchiveRecord(
+            index=context.store.applied_index,
+            revision=context.store.revision,
+            ack_policy=own_policy_to_back_up(context),
+        )
+        response = ArchiveLogResponse(origin=self._origin(), record=record)
+        # Not `fill_header`: a poll is no reason for a backup to rest.
+        response.header.member_id = context.replica.node_id
+        try:
+            if request.HasField("after"):
+                await self._add_commands(response.record, request.after)
+        except Compacted:
+            response.ClearField("record")
+        return response
+
+    async def _add_commands(self, record: ArchiveRecord, after: int) -> None:
+        """Add the commands up to the index of `record`. If they are too many, end the record earlier."""
+        node, size_bytes = self._context.replica, 0
+        assert isinstance(node, Node), "only a Raft node has a log to archive"
+        async for index, term, data in node.committed(after, through=record.index):
+            record.commands.add(index=index, term=term, data=_blanked(data, _token_key_in(data)))
+            size_bytes += len(data)
+            if size_bytes >= BULK_REPLY_BYTES and index < record.index:
+                record.index, record.revision = index, 0
+                return
+
+    async def base(self, request: ArchiveBaseRequest, call: Call) -> AsyncGenerator[Reply, None]:
+        context, store = self._context, self._context.store
+        context.admit(call, for_learners=True)
+        await context.read_barrier(call)
+        if self._bases >= BACKUPS_MAX:
+            raise TOO_MANY_REQUESTS.error()
+        self._bases += 1
+        try:
+            with closing(store.open_snapshot()) as source:
+                began_s, chunks = time.time(), _chunks(source, store.auth.token_key)
+                header = ArchiveHeader(
+                    origin=self._origin(),
+                    index=source.index,
+                    revision=store.revision,
+                    restored_from=store.base,
+                    ack_policy=own_policy_to_back_up(context),
+                )
+                yield ArchiveBaseResponse(header=header)
+                pieces = paced(chunks, lambda: self._bases, store.activity)
+                async with aclosing(chunks), aclosing(pieces):
+                    async for piece in pieces:
+                        yield ArchiveBaseResponse(chunk=piece)
+            context.last_backup_unix_s = max(context.last_backup_unix_s, began_s)
+        finally:
+            self._bases -= 1
+
+    def _origin(self) -> ArchiveOrigin:
+        context, replica = self._context, self._context.replica
+        # A member that has joined later knows the parent only from the records of the first ones.
+        published = (each.parent_cluster_id for each in context.store.published_members().values())
+        parent = context.restored_from[0] or max(published, default=0)
+        origin = ArchiveOrigin(cluster_id=replica.cluster_id, parent_cluster_id=parent)
+        for node_id, member in sorted(replica.members.items()):
+            if member.incarnation:
+                origin.members.add(id=node_id, incarnation=member.incarnation)
+        return origin
+
+
+async def _chunks(source: SnapshotSource, token_key: bytes) -> AsyncGenerator[bytes, None]:
+    for chunk in source.chunks(None):
+        yield _blanked(chunk.data, token_key)
+
+
+def _token_key_in(command: bytes) -> bytes:
+    """Return the key for signing tokens that a command carries; empty if it has none."""
+    _, command = split_checked(command)
+    if not command.startswith(_AUTH):
+        return b""
+    try:
+        request = AuthCommand.FromString(command[KIND_BYTES:])
+    except DecodeError:
+        return b""
+    return request.token_key or request.enable.token_key
+
+
+def _blanked(data: bytes, token_key: bytes) -> bytes:
+    """Replace the key with zeros. It is 32 random bytes, so it occurs nowhere by chance. No command's effect
+    depends on its value, and a backup of the replayed state leaves it out."""
+    return data.replace(token_key, bytes(len(token_key))) if token_key else data

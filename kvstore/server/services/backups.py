@@ -1,0 +1,153 @@
+"""The Snapshot methods of etcdserverpb.Maintenance and quorumlogpb.Maintenance, which stream a backup.
+
+Both send the same backup (kvstore.snapshots.backup). etcd's adds the footer that its clients check. At a busy
+member, etcd's waits for its turn, since its clients do not retry. Ours is refused, and our client tries the
+other members until its timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing
+from time import perf_counter
+from typing import Final
+
+from kvstore.errors import TOO_MANY_REQUESTS, ApiError, Code
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
+from kvstore.pb import backup_pb2, rpc_pb2
+from kvstore.server.requests.calls import Call, Reply, StreamMethod
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.services.ack_status import own_policy_to_back_up
+from kvstore.slices import Idleness
+from kvstore.snapshots.backup import DIGEST_BYTES
+
+BACKUPS_MAX: Final = 4
+"""How many backups may be sent at a time. Each pins the files of the state in which it began."""
+WAITING_BACKUPS_MAX: Final = 64
+"""How many more may wait. They pin nothing, but few clients would outwait a longer queue."""
+
+BLOB_BYTES_MAX: Final = 256 * 1024
+"""The limit for etcd's responses. A chunk with a large value may exceed what its clients accept."""
+DATA_BYTES_MAX: Final = 128 * 1024
+"""The limit for ours, so that a client with a low `response_bytes_max` can take a backup."""
+
+BURST_S: Final = 0.005
+"""How long backups work before they let the event loop run, all of them together."""
+
+
+class BackupService:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._turns = asyncio.Semaphore(BACKUPS_MAX)
+        self._admitted = 0
+        """How many backups run or wait."""
+
+    def methods(self) -> list[StreamMethod]:
+        return [
+            StreamMethod(
+                "/quorumlogpb.Maintenance/Snapshot", backup_pb2.SnapshotRequest, self.snapshot, is_bulk=True
+            ),
+            StreamMethod(
+                "/etcdserverpb.Maintenance/Snapshot",
+                rpc_pb2.SnapshotRequest,
+                self.etcd_snapshot,
+                is_bulk=True,
+            ),
+        ]
+
+    async def snapshot(self, request: backup_pb2.SnapshotRequest, call: Call) -> AsyncGenerator[Reply, None]:
+        async with aclosing(self._pieces(call, accepts_version_2=request.accepts_version_2)) as pieces:
+            async for piece in pieces:
+                for start in range(0, len(piece) or 1, DATA_BYTES_MAX):  # an empty piece is a heartbeat
+                    yield backup_pb2.SnapshotResponse(data=piece[start : start + DATA_BYTES_MAX])
+
+    async def etcd_snapshot(
+        self, request: rpc_pb2.SnapshotRequest, call: Call
+    ) -> AsyncGenerator[Reply, None]:
+        """The size of a backup is unknown until its end. So `remaining_bytes` is a lower bound, which is 0
+        only in the last response. As in etcd, that one holds just the SHA-256."""
+        last = b""
+        async with aclosing(self._pieces(call, has_footer=True, waiting_max=WAITING_BACKUPS_MAX)) as pieces:
+            async for piece in pieces:
+                for start in range(0, len(last), BLOB_BYTES_MAX):
+                    blob = last[start : start + BLOB_BYTES_MAX]
+                    yield rpc_pb2.SnapshotResponse(blob=blob, remaining_bytes=DIGEST_BYTES)
+                last = piece
+        yield rpc_pb2.SnapshotResponse(blob=last[:-DIGEST_BYTES], remaining_bytes=DIGEST_BYTES)
+        yield rpc_pb2.SnapshotResponse(blob=last[-DIGEST_BYTES:])
+
+    async def _pieces(
+        self, call: Call, *, accepts_version_2: bool = True, has_footer: bool = False, waiting_max: int = 0
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the state as of a moment after the call came in, including all that was acknowledged by then.
+        Any member may be asked."""
+        context = self._context
+        context.admit(call, for_learners=True)
+        if self._admitted >= BACKUPS_MAX + waiting_max:
+            raise TOO_MANY_REQUESTS.error()
+        self._admitted += 1
+        try:
+            async with self._turns:
+                await context.read_barrier(call)
+                if not accepts_version_2 and context.store.format == FORMAT_WITH_VALUE_FILES:
+                    raise ApiError(
+                        Code.FAILED_PRECONDITION,
+                        "etcdserver: a cluster with storage format 5 writes no backup in the old format",
+                    )
+                replica, now_ms = context.replica, int(time.time() * 1000)
+                backup = context.store.backup(
+                    replica.cluster_id,
+                    replica.node_id,
+                    now_ms,
+                    has_footer=has_footer,
+                    ack_policy=own_policy_to_back_up(context),
+                )
+                pieces = paced(backup, self._count_running, context.store.activity)
+                async with aclosing(backup), aclosing(pieces):
+                    async for piece in pieces:
+                        yield piece
+            context.last_backup_unix_s = max(context.last_backup_unix_s, now_ms / 1000)
+        finally:
+            self._admitted -= 1
+
+    def _count_running(self) -> int:
+        return min(self._admitted, BACKUPS_MAX)
+
+
+async def paced(
+    pieces: AsyncIterator[bytes], running: Callable[[], int], activity: Callable[[], int]
+) -> AsyncGenerator[bytes, None]:
+    """Yield `pieces` in bursts, so that the `running` backups together take about half of the loop's time.
+    While `activity` stays the same, no client waits: then they only let the loop run after each piece.
+
+    An empty piece is passed on only at the end of a burst. It serves as a heartbeat, since skipping records
+    may take longer than a client waits for a response.
+    """
+    began_s = perf_counter()
+    idleness = Idleness(activity)
+    async for piece in pieces:
+        if piece:
+            yield piece
+        now_s = perf_counter()
+        is_idle = idleness.is_idle(now_s)
+        if is_idle:
+            await asyncio.sleep(0)
+        burst_s = BURST_S / running()
+        if now_s - began_s >= burst_s:
+            if not piece:
+                yield piece
+            if not is_idle:
+                # The last piece has overrun the burst. More than that was a wait for the reader.
+                worked_s = min(now_s - began_s, burst_s + BURST_S)
+                await _rest(worked_s * (2 * running() - 1))
+            began_s = perf_counter()
+
+
+async def _rest(seconds: float) -> None:
+    """Like `asyncio.sleep`, but a busy loop runs one iteration meanwhile, where a timer would take two."""
+    end_s = perf_counter() + seconds
+    await asyncio.sleep(0)
+    if (left_s := end_s - perf_counter()) > 0:
+        await asyncio.sleep(left_s)

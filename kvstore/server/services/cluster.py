@@ -1,0 +1,387 @@
+"""etcdserverpb.Cluster and quorumlogpb.Cluster: the members, and how they change.
+
+Whichever member is asked proposes the change. Only the leader knows whether it is possible, and refuses it if
+not. To the leader URLs are only bytes, so they are checked here first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeAlias
+from urllib.parse import unquote
+
+from kvstore.errors import (
+    MEMBER_BAD_URLS,
+    MEMBER_NOT_FOUND,
+    MEMBER_NOT_LEARNER,
+    NOT_ENOUGH_STARTED,
+    PEER_URLS_EXIST,
+    TIMEOUT,
+    ApiError,
+    Code,
+    Fault,
+)
+from kvstore.pb.cluster_pb2 import MemberReplaceRequest, MemberReplaceResponse
+from kvstore.pb.rpc_pb2 import (
+    Member,
+    MemberAddRequest,
+    MemberAddResponse,
+    MemberListRequest,
+    MemberListResponse,
+    MemberPromoteRequest,
+    MemberPromoteResponse,
+    MemberRemoveRequest,
+    MemberRemoveResponse,
+    MemberUpdateRequest,
+    MemberUpdateResponse,
+)
+from kvstore.server.requests.ack_metadata import refuse_ack_options
+from kvstore.server.requests.calls import Call, Method
+from kvstore.server.requests.context import ApiContext
+from raft import ChangeRefusal, ChangeRefused, RaftError, bootstrap
+from raft.internal import address_of, check_peer_urls
+
+logger = logging.getLogger(__name__)
+
+TIMEOUT_S_MIN: Final = 0.05
+"""The minimum timeout of a change, in case the preceding steps used nearly all the time."""
+
+SECOND_VOTER_S: Final = 0.5
+"""How long the addition of a second voter may take before it is answered although it is not committed."""
+
+NAME_KEY: Final = "quorumlog-member-name"
+"""Metadata with a percent-encoded name, for which etcd's requests have no field. With an addition it names
+the new member. With MemberList, a member of that name is listed with it even if it has never run. With
+MemberRemove, it names an evicted member."""
+
+LEADER_CANNOT_RETIRE: Final = Fault(
+    Code.FAILED_PRECONDITION,
+    "etcdserver: the member was evicted, and the leader's release cannot retire it. Nothing was changed: "
+    "retry once the leader is upgraded",
+)
+
+_Change: TypeAlias = Callable[[float], Awaitable[None]]
+"""Proposes a change, with the seconds that it may take."""
+
+
+class ClusterService:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._change_lock = asyncio.Lock()
+        self._unanswered: set[asyncio.Task[None]] = set()
+        """Additions of a second voter, which may continue after their answer."""
+
+    def methods(self) -> list[Method]:
+        path = "/etcdserverpb.Cluster/"
+        return [
+            Method(path + "MemberList", MemberListRequest, self.member_list),
+            Method(path + "MemberAdd", MemberAddRequest, self.member_add),
+            Method(path + "MemberRemove", MemberRemoveRequest, self.member_remove),
+            Method(path + "MemberUpdate", MemberUpdateRequest, self.member_update),
+            Method(path + "MemberPromote", MemberPromoteRequest, self.member_promote),
+            Method("/quorumlogpb.Cluster/MemberReplace", MemberReplaceRequest, self.member_replace),
+        ]
+
+    # Methods. As in etcd, no answer has a revision.
+
+    async def member_list(self, request: MemberListRequest, call: Call) -> MemberListResponse:
+        """List members by id. As in etcd, one that has never run has no name and no client URLs."""
+        context = self._context
+        context.admit(call)
+        if request.linearizable:
+            await context.read_barrier(call)
+        members = self._listed()
+        if name := _name_in(call):
+            for member in members:
+                if not member.name and bootstrap.has_name(member.ID, name, context.initial_names):
+                    member.name = name
+        return context.with_header(MemberListResponse(members=members))
+
+    async def member_add(self, request: MemberAddRequest, call: Call) -> MemberAddResponse:
+        """Add a member, which is to be started afterwards. The answer has its id: see new_member_id."""
+        context = self._context
+        context.admit(call)
+        urls = self._checked_urls(request.peerURLs)
+        new_id = self._new_id(urls, call)
+        is_learner = request.isLearner
+
+        def check() -> None:
+            nonlocal new_id
+            self._check_unused(urls)
+            new_id = self._new_id(urls, call)
+
+        async def change(timeout_s: float) -> None:
+            await context.replica.add_member(
+                new_id,
+                urls,
+                is_learner=is_learner,
+                is_strict=context.settings.strict_reconfig_check,
+                timeout_s=timeout_s,
+            )
+
+        voters = self._voters()
+        if not is_learner and voters == {context.replica.node_id}:
+            await self._add_second_voter(call, check, change)
+        else:
+            await self._make(call, check, change, voters={*voters, *([] if is_learner else [new_id])})
+        member = Member(ID=new_id, peerURLs=self._shown(urls), isLearner=is_learner)
+        return context.with_header(MemberAddResponse(member=member, members=self._listed(added=member)))
+
+    async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
+        """Remove a member permanently, even if the leader has evicted it already. Its process exits when it
+        learns of that."""
+        context = self._context
+        context.admit(call)
+
+        async def change(timeout_s: float) -> None:
+            if request.ID in context.replica.members:
+                await context.replica.remove_member(
+                    request.ID, is_strict=context.settings.strict_reconfig_check, timeout_s=timeout_s
+                )
+            else:
+                await self._retire(request.ID, _name_in(call), timeout_s)
+
+        await self._make(call, lambda: None, change, voters=self._voters() - {request.ID})
+        return context.with_header(MemberRemoveResponse(members=self._listed(without=request.ID)))
+
+    async def member_update(self, request: MemberUpdateRequest, call: Call) -> MemberUpdateResponse:
+        """Tell the others where a member is reached from now on. The member itself must be told to listen
+        there."""
+        context = self._context
+        context.admit(call)
+        urls = self._checked_urls(request.peerURLs)
+
+        def check() -> None:
+            self._check_known(request.ID)
+            self._check_unused(urls, except_for=request.ID)
+
+        async def change(timeout_s: float) -> None:
+            await context.replica.update_member(request.ID, urls, timeout_s=timeout_s)
+
+        await self._make(call, check, change)
+        return context.with_header(MemberUpdateResponse(members=self._listed()))
+
+    async def member_promote(self, request: MemberPromoteRequest, call: Call) -> MemberPromoteResponse:
+        """Make a learner that has caught up a voter."""
+        context = self._context
+        context.admit(call)
+
+        def check() -> None:
+            self._check_known(request.ID)
+            if not context.replica.members[request.ID].is_learner:
+                raise MEMBER_NOT_LEARNER.error()
+
+        async def change(timeout_s: float) -> None:
+            await context.replica.promote_member(
+                request.ID, is_strict=context.settings.strict_reconfig_check, timeout_s=timeout_s
+            )
+
+        await self._make(call, check, change, voters=self._voters() | {request.ID})
+        return context.with_header(MemberPromoteResponse(members=self._listed()))
+
+    async def member_replace(self, request: MemberReplaceRequest, call: Call) -> MemberReplaceResponse:
+        """Replace a member by a new one, which is to be started afterwards, in one change."""
+        context = self._context
+        context.admit(call)
+        urls = self._checked_urls(request.peerURLs)
+        new_id = self._new_id(urls, call)
+
+        def check() -> None:
+            nonlocal new_id
+            self._check_known(request.ID)
+            self._check_unused(urls, except_for=request.ID)
+            new_id = self._new_id(urls, call)
+
+        async def change(timeout_s: float) -> None:
+            await context.replica.replace_member(
+                request.ID,
+                new_id,
+                urls,
+                is_strict=context.settings.strict_reconfig_check,
+                timeout_s=timeout_s,
+            )
+
+        voters_before = self._voters()
+        voters = voters_before - {request.ID} | {new_id} if request.ID in voters_before else voters_before
+        await self._make(call, check, change, voters=voters)
+        new = Member(ID=new_id, peerURLs=self._shown(urls), isLearner=request.ID not in voters_before)
+        members = self._listed(added=new, without=request.ID)
+        return context.with_header(MemberReplaceResponse(member=new, members=members))
+
+    # Changes
+
+    async def _make(
+        self,
+        call: Call,
+        check: Callable[[], None],
+        change: _Change,
+        *,
+        voters: Iterable[int] = (),
+    ) -> None:
+        """Make `change` if `check` accepts it in the newest configuration. `voters`: who would vote
+        afterwards. Raises ApiError.
+
+        Changes here are made one at a time, so that what was checked still holds. Simultaneous changes at
+        other members are not seen, but if both add a member with the same name and URLs, both members have
+        the same id.
+        """
+        refuse_ack_options(call)
+        context = self._context
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + context.timeout_s(call)
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._change_lock.acquire()
+        except TimeoutError:
+            raise TIMEOUT.error() from None
+        try:
+            await context.read_barrier(call)
+            check()
+            await change(max(deadline - loop.time(), TIMEOUT_S_MIN))
+        except ChangeRefused as error:
+            if error.refusal is not ChangeRefusal.NOTHING_TO_DO:
+                raise self._refused(error, voters) from error
+        except RaftError as error:
+            raise context.api_error(error) from error
+        finally:
+            self._change_lock.release()
+
+    async def _retire(self, member_id: int, name: str, timeout_s: float) -> None:
+        """Keep out the machine of the evicted member with this id, or else with this name."""
+        replica, published = self._context.replica, self._context.store.published_members()
+        names = {**self._context.initial_names, **{i: each.name for i, each in published.items()}}
+        if member_id in replica.removed_members:
+            name = names.get(member_id, "")
+        former = [i for i in replica.removed_members if name and bootstrap.has_name(i, name, names)]
+        # If the machine has rejoined under a new id, a success would be untrue.
+        if not former or any(bootstrap.has_name(i, name, names) for i in replica.members):
+            raise MEMBER_NOT_FOUND.error()
+        try:
+            await replica.retire_member(former[-1], name, timeout_s=timeout_s)
+        except ChangeRefused as error:
+            if error.refusal is ChangeRefusal.NOTHING_TO_DO:
+                raise LEADER_CANNOT_RETIRE.error() from error
+            raise
+
+    async def _add_second_voter(self, call: Call, check: Callable[[], None], change: _Change) -> None:
+        """Add a voter to a cluster of one, which is this member.
+
+        The change takes effect as soon as it is in the log, so it cannot be committed before the new voter
+        runs. But nobody can start that voter without its id, which is in the answer. Once the change is in
+        the log of the only voter, nobody can undo it, so it is safe to answer. This does not hold before it
+        is proposed: there may be no leader yet, or another addition may be in progress, after which this is
+        an ordinary addition.
+        """
+        is_proposed = asyncio.Event()
+
+        async def signalled_change(timeout_s: float) -> None:
+            if self._voters() == {self._context.replica.node_id}:
+                is_proposed.set()
+            await change(timeout_s)
+
+        task = asyncio.ensure_future(self._make(call, check, signalled_change))
+        self._unanswered.add(task)
+        task.add_done_callback(self._second_voter_added)
+        task.add_done_callback(lambda _: is_proposed.set())
+        await is_proposed.wait()
+        await asyncio.wait([task], timeout=SECOND_VOTER_S)
+        if task.done():
+            await task
+
+    def _second_voter_added(self, task: asyncio.Task[None]) -> None:
+        self._unanswered.discard(task)
+        if not task.cancelled() and task.exception() is not None:
+            logger.info("the addition of a second voter was not confirmed: %s", task.exception())
+
+    def _refused(self, error: ChangeRefused, voters: Iterable[int]) -> ApiError:
+        """Return the error for a refused change. etcd distinguishes two kinds of missing majority: members
+        that were added and never started, and members that are down."""
+        if error.refusal is ChangeRefusal.QUORUM_AT_RISK:
+            voters = set(voters)
+            if sum(map(self._is_started, voters)) < len(voters) // 2 + 1:
+                return NOT_ENOUGH_STARTED.error()
+        if error.refusal is ChangeRefusal.ID_USED:  # not by an addition: this module generates the ids
+            return MEMBER_NOT_FOUND.error()
+        return self._context.api_error(error)
+
+    def _is_started(self, member_id: int) -> bool:
+        member = self._context.replica.members.get(member_id)
+        if member is None:
+            return False
+        return member.incarnation != 0 or member_id in self._context.store.published_members()
+
+    def _checked_urls(self, urls: Sequence[str]) -> tuple[str, ...]:
+        """Return peer URLs in the form http://host:port, sorted, as members compare them.
+
+        Raises ApiError. etcd accepts no path; here one slash may follow the port.
+        """
+        may_be_https = self._context.settings.has_peer_tls
+        try:
+            addresses = {address_of(url.strip(), may_be_https=may_be_https) for url in urls}
+            return check_peer_urls(sorted(f"http://{address}" for address in addresses))
+        except ValueError:
+            raise MEMBER_BAD_URLS.error() from None
+
+    def _shown(self, urls: Iterable[str]) -> Iterable[str]:
+        """Return peer URLs as clients know them."""
+        return map(shown_with_tls, urls) if self._context.settings.has_peer_tls else urls
+
+    def _voters(self) -> set[int]:
+        return {i for i, member in self._context.replica.members.items() if not member.is_learner}
+
+    def _check_known(self, member_id: int) -> None:
+        if member_id not in self._context.replica.members:
+            raise MEMBER_NOT_FOUND.error()
+
+    def _check_unused(self, urls: Sequence[str], *, except_for: int = 0) -> None:
+        members = self._context.replica.members
+        if any(not set(urls).isdisjoint(m.peer_urls) for i, m in members.items() if i != except_for):
+            raise PEER_URLS_EXIST.error()
+
+    def _new_id(self, urls: Sequence[str], call: Call) -> int:
+        replica = self._context.replica
+        new_id = new_member_id(urls, replica.cluster_id, sorted(replica.members), replica.removed_members)
+        return bootstrap.id_with_name(new_id, name) if (name := _name_in(call)) else new_id
+
+    def _listed(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
+        """Return the members by id. Only those in the configuration: published attributes outlive a member.
+        `added`: one that may not be in it yet. `without`: one that was removed, although this member may not
+        know that yet."""
+        published = self._context.store.published_members()
+        listed = []
+        for member_id, info in self._context.replica.members.items():
+            member = Member(ID=member_id, peerURLs=self._shown(info.peer_urls), isLearner=info.is_learner)
+            if member_id in published:
+                member.name = published[member_id].name
+                member.clientURLs.extend(published[member_id].client_urls)
+            listed.append(member)
+        listed = [member for member in listed if member.ID != without]
+        if added is not None and all(member.ID != added.ID for member in listed):
+            listed.append(added)
+        return sorted(listed, key=lambda member: member.ID)
+
+
+def _name_in(call: Call) -> str:
+    return unquote(call.metadata(NAME_KEY) or "")
+
+
+def new_member_id(
+    peer_urls: Sequence[str], cluster_id: int, members: Sequence[int], removed: Sequence[int]
+) -> int:
+    """Return an id that no member ever had. As in etcd it is the first 8 bytes of a SHA-1, but of the present
+    and past members instead of the time.
+
+    An addition may be retried while the first one, of unknown outcome, may still be committed. Then it has
+    the same id and is refused. With another id it would add a second member with the same URLs.
+    """
+    text = repr((list(peer_urls), cluster_id, list(members), list(removed))).encode()
+    return int.from_bytes(hashlib.sha1(text, usedforsecurity=False).digest()[:8]) or 1
+
+
+def shown_with_tls(peer_url: str) -> str:
+    """Return a peer URL with https. The configuration has http in all of them: the scheme means nothing to
+    members."""
+    return peer_url.replace("http:", "https:", 1)

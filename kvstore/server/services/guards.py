@@ -1,0 +1,211 @@
+"""Wraps the handlers of methods, so that they run only for callers that meet the rules in access_rules.py.
+
+A stream is checked when it opens, and again after each change of users or roles. Once open, it outlasts the
+expiry of its token. A watch stream that fails the first check stays open, too (refused_watches.py).
+
+A client that cannot renew its lease loses its locks while it may still be working. So renewals accept more
+than other requests do, always within the user's current permissions:
+
+    an expired token            renews any lease
+    a token of an old password  renews the leases that the same open stream has renewed before
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+from kvstore.auth.checked import was_skipped
+from kvstore.auth.state import Account
+from kvstore.errors import PERMISSION_DENIED, ApiError
+from kvstore.pb.rpc_pb2 import LeaseKeepAliveResponse, TxnRequest
+from kvstore.server.requests.access import Access, OptimisticCall, reconnect_error, token_of
+from kvstore.server.requests.access_rules import ANONYMOUS, LEASE_RENEWAL, RULES, USER_READ, Required, Rule
+from kvstore.server.requests.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.services.refused_watches import RefusedWatches
+from kvstore.store import Store
+from kvstore.validation import check_txn
+
+logger = logging.getLogger(__name__)
+
+HINT_INTERVAL_S: Final = 600.0
+"""How often the log names the setting that would allow an anonymous request. Such clients retry forever."""
+
+
+class Guards:
+    def __init__(self, context: ApiContext) -> None:
+        self._store = context.store
+        self._access = context.access
+        self._open_paths = {ANONYMOUS[kind] for kind in context.settings.auth_allow_anonymous}
+        self._max_txn_ops = context.settings.max_txn_ops
+        self._refused_watches = RefusedWatches(context)
+        self._hinted_s: dict[str, float] = {}
+
+    def guard(self, method: AnyMethod) -> AnyMethod:
+        """Return `method` with its rule enforced. `Method.direct` must check by itself."""
+        found = RULES[method.path]
+        if found is None or method.path in self._open_paths:
+            return method
+        rule: Rule = (lambda request: found) if isinstance(found, Required) else found
+        if isinstance(method, Method):
+            return self._guard_unary(method, rule)
+        if isinstance(method, StreamMethod):
+            return self._guard_stream(method, rule)
+        if method.path == ANONYMOUS[LEASE_RENEWAL]:
+            return self._guard_renewals(method, rule)
+        return self._guard_watches(method, rule)
+
+    def _guard_unary(self, method: Method, rule: Rule) -> Method:
+        access = self._access
+
+        async def handler(request: Any, call: Call) -> Reply:
+            auth = self._store.auth
+            if not access.is_open:
+                await self._authenticate(method, call)
+                if isinstance(request, TxnRequest):  # its rule takes time for each operation
+                    check_txn(request, self._max_txn_ops)
+                required = rule(request)
+                if precondition := await access.check_optimistically(call, required):
+                    try:
+                        return await method.handler(request, OptimisticCall(call, precondition))
+                    except ApiError as error:
+                        if not was_skipped(error):
+                            raise
+                await access.authorize_unary(call, required, may_have_expired=True)
+            reply = await method.handler(request, call)
+            if self._store.auth is not auth and not (required := rule(request)).is_write:
+                await access.check(call, required, may_have_expired=True)
+            return reply
+
+        return method._replace(handler=handler)
+
+    def _guard_stream(self, method: StreamMethod, rule: Rule) -> StreamMethod:
+        access = self._access
+
+        async def handler(request: Any, call: Call) -> AsyncGenerator[Reply, None]:
+            auth, required = self._store.auth, rule(request)
+            await access.authorize(call, required)
+            async with aclosing(method.handler(request, call)) as replies:
+                async for reply in replies:
+                    if self._store.auth is not auth:
+                        auth = self._store.auth
+                        try:
+                            await access.check(call, required, may_have_expired=True)
+                        except ApiError as error:
+                            raise reconnect_error(error) from None
+                    yield reply
+
+        return method._replace(handler=handler)
+
+    def _guard_watches(self, method: BidiMethod, rule: Rule) -> BidiMethod:
+        access = self._access
+
+        async def checked(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Any, None]:
+            async for request in requests:
+                if not access.is_open:
+                    try:
+                        await access.authorize(call, rule(request), may_have_expired=True)
+                    except ApiError as error:
+                        raise reconnect_error(error) from None
+                yield request
+
+        guarded = method._replace(
+            handler=lambda requests, call: method.handler(checked(requests, call), call)
+        )
+
+        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
+            try:
+                await self._authenticate(method, call)
+                replies = guarded.handler(requests, call)
+            except ApiError as error:
+                replies = self._refused_watches.serve(guarded, requests, call, error)
+            async with aclosing(replies):
+                async for reply in replies:
+                    yield reply
+
+        return method._replace(handler=handler)
+
+    def _guard_renewals(self, method: BidiMethod, rule: Rule) -> BidiMethod:
+        async def checked(requests: AsyncIterator[Any], renewer: _Renewer) -> AsyncGenerator[Any, None]:
+            async for request in requests:
+                if not self._access.is_open:
+                    await renewer.authorize(request.ID, rule(request))
+                yield request
+
+        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
+            await self._authenticate(method, call, may_have_expired=True)
+            renewer = _Renewer(self._store, self._access, call)
+            async with aclosing(method.handler(checked(requests, renewer), call)) as replies:
+                async for reply in replies:
+                    assert isinstance(reply, LeaseKeepAliveResponse)
+                    renewer.record(reply)
+                    yield reply
+
+        return method._replace(handler=handler)
+
+    async def _authenticate(self, method: AnyMethod, call: Call, *, may_have_expired: bool = False) -> None:
+        """Return if the caller is a user. Raises ApiError."""
+        authorize = self._access.authorize_unary if isinstance(method, Method) else self._access.authorize
+        try:
+            await authorize(call, USER_READ, may_have_expired=may_have_expired)
+        except ApiError:
+            if not token_of(call):
+                self._log_hint(method.path)
+            raise
+
+    def _log_hint(self, path: str) -> None:
+        now_s = time.monotonic()
+        for kind, allowed_path in ANONYMOUS.items():
+            if path == allowed_path and now_s - self._hinted_s.get(kind, -math.inf) >= HINT_INTERVAL_S:
+                self._hinted_s[kind] = now_s
+                logger.warning(
+                    "auth: refused a %s without a login. If the client needs it, as with etcd before 3.5.28, "
+                    "start every member with --auth-allow-anonymous=%s",
+                    kind.replace("-", " "),
+                    kind,
+                )
+
+
+class _Renewer:
+    """The caller of one stream of renewals."""
+
+    def __init__(self, store: Store, access: Access, call: Call) -> None:
+        self._store = store
+        self._access = access
+        self._call = call
+        self._account: Account | None = None
+        """Who the caller was when its credentials were last accepted."""
+        self._renewed: set[int] = set()
+
+    async def authorize(self, lease_id: int, required: Required) -> None:
+        """Return if the caller may renew the lease. Raises ApiError."""
+        with suppress(ApiError):
+            return await self._check(lease_id, required)
+        await self._access.catch_up()
+        return await self._check(lease_id, required)
+
+    async def _check(self, lease_id: int, required: Required) -> None:
+        auth = self._store.auth
+        if not auth.is_enabled:
+            return
+        try:
+            self._account = auth.account(self._access.user(self._call, may_have_expired=True))
+        except ApiError:
+            if self._account is None or not auth.has(self._account) or lease_id not in self._renewed:
+                raise
+        if not await self._access.meets(auth.permissions(self._account.name), required):
+            raise PERMISSION_DENIED.error()
+
+    def record(self, response: LeaseKeepAliveResponse) -> None:
+        """Remember a lease that was renewed. Clients do not say when they abandon one, so forget those that
+        have ended once they are the majority."""
+        leases = self._store.leases
+        if response.TTL and self._account is not None:
+            self._renewed.add(response.ID)
+        if len(self._renewed) > 2 * len(leases):
+            self._renewed = {each for each in self._renewed if leases.get(each) is not None}

@@ -1,0 +1,322 @@
+"""The wait queue of a lock or an election: its candidates, in order of arrival.
+
+A candidate here is a client, not a Raft candidate. Locks and elections work alike: each candidate puts a key
+under a name, with a lease, and the oldest key wins. That is how etcd's clients do it, so they interoperate
+with these services.
+
+A candidate waits only for the one before it, and checks again when that key is gone. So releasing a lock with
+a thousand candidates wakes one of them, not a thundering herd. A candidate also wakes when its own key is
+deleted with its lease.
+
+A call that fails or is cancelled must not leave its key in the queue. But calls with the same lease share a
+key, and another of them may hold the lock. Each call puts the key once, so the key's version counts them. The
+key is deleted only if that equals the number of its calls that have failed at this member. If this member
+stops first, the key stays, and its client may retry elsewhere. So, as in etcd, cancelling the latest call of
+a key also deletes it, but only while it is behind another key and nobody else waits with it here.
+
+The txn that puts a key also counts the queue, so a free lock takes one write. A waiter follows this member's
+own state, since no key can get ahead of it. Only when its turn has come does it ask the leader, because its
+own key may be gone by then.
+
+Under an ack policy, a candidate wins only once the policy is met for the deletion of the keys before it.
+Otherwise a failover to the second site could bring back the previous holder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvstore.commands import CommandKind
+from kvstore.errors import TIMEOUT, ApiError, Code, Fault
+from kvstore.mvcc.change_feed import AppliedGroup
+from kvstore.mvcc.keys import key_of_event, unpack_header
+from kvstore.mvcc.ranges import fill_kv
+from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.pb.rpc_pb2 import (
+    Compare,
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+    TxnResponse,
+)
+from kvstore.replica import ack_wait_s, propose_own
+from kvstore.server.requests.calls import Call
+from kvstore.server.requests.context import ApiContext
+from kvstore.server.services.lease import LeaseService
+from kvstore.store import Store
+from raft import AcksMissing, PolicyUnmet, ProposalTooLarge, RaftError, Stopping
+
+logger = logging.getLogger(__name__)
+
+SESSION_TTL_S: Final = 60
+"""The time to live of the lease for a candidate that has none of its own, as in etcd."""
+
+OUTCOME_S_MAX: Final = 60.0
+"""How long after a call has timed out this member still finds out whether its key was put."""
+BACKOFF_S: Final = 0.25
+FAILED_KEYS_MAX: Final = 10_000
+"""For how many keys failed calls are counted. Beyond that the oldest is forgotten, and stays in its queue."""
+
+EXPIRED: Final = Fault(Code.UNKNOWN, "mutex: session is expired")
+_STAYS: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    key: bytes
+    revision: int
+    """The create revision of the key: the fencing token."""
+    lease_id: int
+    joined: int = field(compare=False)
+    """The revision at which this call has put the key. The candidates of all calls of one key are equal."""
+    was_alone: bool = field(compare=False)
+    """Whether the queue had no other key at that revision."""
+
+
+class Candidates:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+        self._leases = LeaseService(context)
+        self.waits = Waits(context.store)
+        self._leaving: set[asyncio.Task[None]] = set()
+        self._failed_calls: Counter[Candidate] = Counter()
+        self._waiting_calls: Counter[Candidate] = Counter()
+
+    async def join(self, name: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
+        """Become a candidate, with `value`. An existing candidate with this lease keeps its position in the
+        queue. If the call fails or is cancelled, a key that it has created is removed again."""
+        context = self._context
+        if not lease_id:
+            lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
+        if not context.replica.leader:
+            await context.read_barrier(call)  # so that a call without a leader has certainly put nothing
+        put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
+        is_new = Compare(key=put.key, target=Compare.VERSION, version=0)
+        count = _for_queue(name, RangeRequest(count_only=True))
+        ops = [RequestOp(request_put=put), RequestOp(request_range=count)]
+        # In two steps, so that a retry which fails like the call before it does not touch that call's key.
+        candidate = await self._try_put(TxnRequest(compare=[is_new], success=ops), call)
+        candidate = candidate or await self._try_put(TxnRequest(success=ops), call)
+        assert candidate is not None
+        return candidate
+
+    async def _try_put(self, txn: TxnRequest, call: Call) -> Candidate | None:
+        """Return None if a condition is false. The write outlives the call, to learn what to remove."""
+        context, put = self._context, txn.success[0].request_put
+        call_s, outcome_s = context.write_timeout_s(call), context.write_timeout_s() + OUTCOME_S_MAX
+        joining = asyncio.create_task(
+            context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString(), timeout_s=outcome_s)
+        )
+        try:
+            await asyncio.wait([joining], timeout=call_s)
+            if not joining.done():
+                raise TIMEOUT.error(applied="unknown")
+            return _candidate(put, joining.result())
+        except BaseException:
+            self._in_background(self._leave_once_joined(put, joining))
+            raise
+
+    async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
+        """Execute a transaction that writes. Raises ApiError."""
+        done = await self._context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString())
+        assert isinstance(done, TxnResponse)
+        return done
+
+    async def wait_for_turn(self, name: bytes, candidate: Candidate, call: Call) -> int:
+        """Wait until the candidate is first in the queue, and return the revision at which it was. If the
+        call is cancelled meanwhile, the candidate leaves the queue. Raises ApiError, also if its lease has
+        expired."""
+        if candidate.was_alone and self._is_queued(candidate):
+            return candidate.joined
+        request = RangeRequest(
+            max_create_revision=candidate.revision,
+            sort_target=RangeRequest.CREATE,
+            sort_order=RangeRequest.DESCEND,
+            limit=2,
+        )
+        newest: list[KeyValue] = []
+        self._waiting_calls[candidate] += 1
+        try:
+            while True:
+                newest, revision = await self._range(name, request)
+                if not newest or newest[0].key != candidate.key:
+                    raise EXPIRED.error()
+                if len(newest) == 1:
+                    if await self._is_confirmed(candidate, call):
+                        return revision
+                    continue
+                with self.waits.on(*(kv.key for kv in newest)) as changed:
+                    if all(map(self._is_there, newest)):
+                        await changed.wait()
+        except BaseException as error:
+            gives_up = isinstance(error, asyncio.CancelledError) and self._waiting_calls[candidate] == 1
+            self._in_background(self._leave(candidate, newest[1] if gives_up and newest[1:] else None))
+            raise
+        finally:
+            self._waiting_calls[candidate] -= 1
+            if not self._waiting_calls[candidate]:
+                del self._waiting_calls[candidate]
+
+    async def _is_confirmed(self, candidate: Candidate, call: Call) -> bool:
+        """Catch up with the leader, and return whether the candidate is still there. Under an ack policy, do
+        so with a write that changes nothing, and return False if that misses the policy. Raises ApiError."""
+        replica = self._context.replica
+        if not ack_wait_s(replica):
+            await self._context.read_barrier(call)
+            if not ack_wait_s(replica):  # this member may only now have learned of a policy
+                return self._is_queued(candidate)
+        is_gone = Compare(key=candidate.key, target=Compare.VERSION, version=0)
+        try:
+            await self.change(_delete_if(candidate.key, is_gone), call)
+        except ApiError as error:
+            if not isinstance(error.__cause__, PolicyUnmet | AcksMissing):
+                raise
+            await asyncio.sleep(BACKOFF_S)
+            return False
+        return self._is_queued(candidate)
+
+    async def first(self, name: bytes) -> tuple[KeyValue | None, int]:
+        """Return the first candidate as this member knows it, and the revision."""
+        request = RangeRequest(sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND, limit=1)
+        found, revision = await self._range(name, request)
+        return (found[0] if found else None), revision
+
+    async def _range(self, name: bytes, request: RangeRequest) -> tuple[list[KeyValue], int]:
+        found = await self._context.store.range(_for_queue(name, request))
+        kvs = [KeyValue() for _ in found.items]
+        for kv, (key, stored) in zip(kvs, found.items, strict=True):
+            fill_kv(kv, key, stored)
+        return kvs, found.revision
+
+    def _is_queued(self, candidate: Candidate) -> bool:
+        return self._is_there(KeyValue(key=candidate.key, create_revision=candidate.revision))
+
+    def _is_there(self, kv: KeyValue) -> bool:
+        stored = self._context.store.get_nowait(kv.key)
+        return stored is not None and unpack_header(stored)[0] == kv.create_revision
+
+    def _in_background(self, leaving: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(leaving)
+        self._leaving.add(task)
+        task.add_done_callback(self._leaving.discard)
+
+    async def _leave_once_joined(self, put: PutRequest, joining: asyncio.Task[object]) -> None:
+        try:
+            done = await joining
+        except ApiError as error:
+            if not isinstance(error.__cause__, PolicyUnmet):
+                if error.applied != "no":
+                    logger.info(_STAYS, error)
+                return
+            done = error.__cause__.result
+        if candidate := _candidate(put, done):
+            await self._leave(candidate)
+
+    async def _leave(self, candidate: Candidate, behind: KeyValue | None = None) -> None:
+        """Count a failed call, and delete its key if no other call has put it. Retry while the cluster takes
+        no writes. No call can join meanwhile, so the retries do not pile up.
+
+        `behind`: while this key exists, only a later call keeps the candidate's key.
+        """
+        context, failed, key = self._context, self._failed_calls, candidate.key
+        failed[candidate] += 1
+        txn = _delete_if(
+            key,
+            Compare(key=key, target=Compare.CREATE, create_revision=candidate.revision),
+            Compare(key=key, target=Compare.VERSION, version=failed[candidate]),
+        )
+        if behind is not None:
+            is_latest = Compare(key=key, target=Compare.MOD, mod_revision=candidate.joined)
+            is_behind = Compare(key=behind.key, target=Compare.CREATE, create_revision=behind.create_revision)
+            txn.failure.add(request_txn=_delete_if(key, is_latest, is_behind))
+        if len(failed) > FAILED_KEYS_MAX:
+            del failed[next(iter(failed))]
+        timeout_s = context.write_timeout_s()
+        while True:
+            try:
+                await propose_own(context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
+                if not self._is_queued(candidate):
+                    del failed[candidate]
+                return
+            except (Stopping, ProposalTooLarge, ApiError) as error:
+                logger.info(_STAYS, error)
+                return
+            except RaftError:
+                await asyncio.sleep(BACKOFF_S)
+
+
+def _delete_if(key: bytes, *conditions: Compare) -> TxnRequest:
+    return TxnRequest(
+        compare=conditions, success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key))]
+    )
+
+
+def _candidate(put: PutRequest, done: object) -> Candidate | None:
+    """Return the candidate that `put` has made, if any, given the result of its txn."""
+    assert isinstance(done, TxnResponse)
+    if not done.succeeded:
+        return None
+    written, counted = done.responses
+    joined = done.header.revision
+    created = written.response_put.prev_kv.create_revision or joined
+    return Candidate(put.key, created, put.lease, joined, was_alone=counted.response_range.count == 1)
+
+
+def _for_queue(name: bytes, request: RangeRequest) -> RangeRequest:
+    """Set the range of `request` to the keys of all candidates, and return it."""
+    request.key, request.range_end = prefix_of(name), name + b"0"  # "0" follows "/"
+    return request
+
+
+def prefix_of(name: bytes) -> bytes:
+    """Return what the keys of all candidates begin with."""
+    return name + b"/"
+
+
+class Waits:
+    """Wakes those who wait for a change of certain keys, or of any candidate below a prefix."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._waiting: dict[bytes, set[asyncio.Event]] = {}
+        """By key or prefix."""
+        self._unfollow: Callable[[], None] | None = None
+
+    @contextmanager
+    def on(self, *names: bytes) -> Iterator[asyncio.Event]:
+        """Return an event that is set when one of them changes from now on. Spurious wake-ups are
+        possible."""
+        changed = asyncio.Event()
+        if self._unfollow is None:
+            self._unfollow = self._store.feed.follow_groups(self._receive)
+        for name in names:
+            self._waiting.setdefault(name, set()).add(changed)
+        try:
+            yield changed
+        finally:
+            for name in names:
+                self._waiting[name].discard(changed)
+                if not self._waiting[name]:
+                    del self._waiting[name]
+            if not self._waiting:
+                self._unfollow()
+                self._unfollow = None
+
+    def _receive(self, group: AppliedGroup | None) -> None:
+        if group is None or group.range_tombstones:
+            names: Iterable[bytes] = tuple(self._waiting)
+        else:
+            keys = [key_of_event(event) for _, event in group.events()]
+            names = {name for key in keys for name in (key, key[: key.rfind(b"/") + 1])}
+        for name in names:
+            for changed in self._waiting.get(name, ()):
+                changed.set()

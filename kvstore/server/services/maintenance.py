@@ -1,0 +1,228 @@
+"""etcdserverpb.Maintenance: Status, Alarm, Hash, HashKV, Defragment, MoveLeader."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from kvstore.commands import CommandKind
+from kvstore.errors import (
+    ALARM_ACTIVATED,
+    BAD_TRANSFEREE,
+    DISK_LOST,
+    INVALID_ALARM,
+    LOG_STALLED,
+    MISSING,
+    NO_LEADER,
+    NOT_THE_LEADER,
+    RECOVERING,
+)
+from kvstore.mvcc.alarms import TYPES, Alarm
+from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
+from kvstore.pb.rpc_pb2 import (
+    AlarmRequest,
+    AlarmResponse,
+    AlarmType,
+    DefragmentRequest,
+    DefragmentResponse,
+    HashKVRequest,
+    HashKVResponse,
+    HashRequest,
+    HashResponse,
+    MoveLeaderRequest,
+    MoveLeaderResponse,
+    StatusRequest,
+    StatusResponse,
+)
+from kvstore.replica import ReplicaStatus, leader_reason
+from kvstore.server.requests import alarms
+from kvstore.server.requests.calls import Call, Method
+from kvstore.server.requests.context import ApiContext, logged_if_applied
+from kvstore.server.requests.disk_admission import reason
+from kvstore.server.requests.version import etcd_version
+from kvstore.server.services import ack_status
+from kvstore.server.services.defragment import defragment
+from kvstore.server.services.differences import differences
+from kvstore.server.services.propagation import wait_propagated
+from raft import NotLeader, RaftError
+
+logger = logging.getLogger(__name__)
+
+SLOW_S: Final = 0.5
+"""A disk or a member that is slower than this is mentioned in the status. etcd's alerts begin there too."""
+
+OUTPACED: Final = (
+    "cannot catch up: it gets one snapshot after another, because the log that it needs next outgrows "
+    "--log-bytes-max first"
+)
+
+
+class MaintenanceService:
+    def __init__(self, context: ApiContext) -> None:
+        self._context = context
+
+    def methods(self) -> list[Method]:
+        path = "/etcdserverpb.Maintenance/"
+        return [
+            Method(path + "Status", StatusRequest, self.status),
+            Method(path + "Alarm", AlarmRequest, self.alarm),
+            Method(path + "Hash", HashRequest, self.hash),
+            Method(path + "HashKV", HashKVRequest, self.hash_kv),
+            Method(path + "Defragment", DefragmentRequest, self.defragment),
+            Method(path + "MoveLeader", MoveLeaderRequest, self.move_leader),
+        ]
+
+    async def status(self, request: StatusRequest, call: Call) -> StatusResponse:
+        """Describe this member without asking the others: so it answers without a quorum too."""
+        context = self._context
+        status = context.replica.status()
+        lost = []
+        try:
+            size = context.store.size_bytes()
+        except OSError:  # open files work on without their directory
+            size, lost = 0, [DISK_LOST]
+        response = StatusResponse(
+            version=etcd_version(context),
+            dbSize=size,
+            dbSizeInUse=min(context.store.usage().in_use_bytes, size),
+            leader=status.leader,
+            raftIndex=status.commit_index,
+            raftTerm=status.term,
+            raftAppliedIndex=status.applied_index,
+            isLearner=context.replica.is_learner,
+            dbSizeQuota=context.settings.quota_backend_bytes,
+            release=context.settings.release,
+            leaderReason=leader_reason(status),
+            storageFormat=context.store.format,
+        )
+        if context.store.format != FORMAT_WITH_VALUE_FILES:
+            response.storageFormatObstacle = context.store.format_obstacle or ""
+        for member, why in status.unreached.items():
+            response.unreached.add(ID=member, reason=why)
+        response.errors.extend([*_status_errors(status), *lost, *context.store.damage.status_lines()])
+        published = {} if context.store.is_lost else context.store.published_members()
+        response.errors.extend(_delays(status, {i: member.name for i, member in published.items()}))
+        for member, shortage in context.shortages.items():
+            name = published[member].name if member in published else f"{member:x}"
+            response.errors.append(f"{name}: no space for new writes: {reason(shortage)}")
+        if published:
+            found = differences(published, context.replica.members)
+            for member in sorted(found.wrong | found.undecided):
+                response.errors.append(f"{published[member].name}: {found.about(member)}")
+        response.errors.extend(_alarm_errors(context))
+        response.errors.extend(ack_status.status_lines(context))
+        if hints := context.hints():
+            call.set_trailers(hints)
+        return context.with_header(response, context.store.revision)
+
+    async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
+        """List, activate or deactivate alarms. Deactivating a detected alarm is no error, so that scripts for
+        etcd work, but the response does not list it: it has not ended."""
+        context = self._context
+        context.admit(call)
+        if request.action not in AlarmRequest.AlarmAction.values() or request.alarm not in AlarmType.values():
+            raise INVALID_ALARM.error()
+        if request.action != AlarmRequest.GET or context.replica.leader:  # full disks may leave no leader
+            await context.read_barrier(call)
+        if self._changes_alarms(request):
+            change = AlarmRequest(action=request.action, memberID=request.memberID, alarm=request.alarm)
+            caller = context.access.describe_caller(call)
+            action = "activated" if request.action == AlarmRequest.ACTIVATE else "disarmed"
+            name, data = AlarmType.Name(request.alarm), change.SerializeToString()
+            with logged_if_applied(lambda: logger.warning("the alarm %s was %s by %s", name, action, caller)):
+                changed = await context.propose(CommandKind.ALARM, call, change, data=data)
+            assert isinstance(changed, AlarmResponse)
+            if request.action == AlarmRequest.ACTIVATE:
+                await wait_propagated(context, call, f"the alarm {name} is active")
+            return context.with_header(changed)
+        response = AlarmResponse()
+        if request.action == AlarmRequest.GET:
+            for alarm in alarms.active(context):
+                if request.alarm in (AlarmType.NONE, alarm.type):
+                    response.alarms.add(memberID=alarm.member_id, alarm=alarm.type)
+        return context.with_header(response, context.store.revision)
+
+    def _changes_alarms(self, request: AlarmRequest) -> bool:
+        """Whether `request` needs the log."""
+        if request.action == AlarmRequest.DEACTIVATE:
+            return Alarm(request.memberID, request.alarm) in self._context.store.alarms
+        return request.action == AlarmRequest.ACTIVATE and request.alarm in TYPES
+
+    async def hash(self, request: HashRequest, call: Call) -> HashResponse:
+        self._context.admit(call)
+        found, revision = await self._context.store.hash_all()
+        return self._context.with_header(HashResponse(hash=found), revision)
+
+    async def hash_kv(self, request: HashKVRequest, call: Call) -> HashKVResponse:
+        """Hash the changes up to a revision (0: up to now), for comparison between members."""
+        self._context.admit(call)
+        store = self._context.store
+        await self._context.wait_for_revision(request.revision, call)
+        found, revision, compact_revision = await store.hash_revisions(request.revision)
+        response = HashKVResponse(
+            hash=found, compact_revision=compact_revision, hash_revision=request.revision or revision
+        )
+        return self._context.with_header(response, revision)
+
+    async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
+        self._context.admit(call)
+        await defragment(self._context, call)
+        return DefragmentResponse()
+
+    async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:
+        """Transfer leadership to another voter, and answer when that leads. As in etcd, only the leader
+        accepts this, and the answer has no header."""
+        context = self._context
+        context.admit(call)
+        replica = context.replica
+        if replica.leader != replica.node_id:
+            raise NOT_THE_LEADER.error()
+        target = replica.members.get(request.targetID)
+        if target is None or target.is_learner:
+            raise BAD_TRANSFEREE.error()
+        if request.targetID != replica.node_id:
+            try:
+                await replica.transfer_leadership(request.targetID, timeout_s=context.timeout_s(call))
+            except NotLeader:
+                raise NOT_THE_LEADER.error() from None
+            except RaftError as error:
+                raise context.api_error(error) from error
+        return MoveLeaderResponse()
+
+
+def _alarm_errors(context: ApiContext) -> Iterator[str]:
+    """Yield an explanation of the activated alarms, and then all alarms as etcd words them."""
+    for kind in sorted({alarm.type for alarm in context.store.alarms}):
+        yield f"{ALARM_ACTIVATED}{AlarmType.Name(kind)}"
+    for alarm in alarms.active(context):
+        member = f"memberID:{alarm.member_id} " if alarm.member_id else ""
+        yield f"{member}alarm:{AlarmType.Name(alarm.type)} "
+
+
+def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:
+    """Yield what makes writes slow: this member's disk, and at the leader the other members.
+
+    A slow member whose own disk is fast has a slow network to the leader, or too much to do.
+    """
+    if status.log_sync_s >= SLOW_S:
+        yield f"slow disk: a sync of the log takes {status.log_sync_s:.2g} s"
+    for member, delay_s in status.member_delays_s.items():
+        if delay_s >= SLOW_S:
+            name = names.get(member) or f"{member:x}"
+            yield f"slow member {name}: it has a write on its disk after {delay_s:.2g} s"
+    for member in sorted(status.outpaced):
+        yield f"{names.get(member) or f'{member:x}'}: {OUTPACED}"
+
+
+def _status_errors(status: ReplicaStatus) -> list[str]:
+    """Return what is wrong with a member, for its status. etcd reports its own errors in the same place:
+    clients show these lines, and none considers a member dead because of one."""
+    found = [] if status.leader else [NO_LEADER.message]
+    if status.is_log_stalled:
+        found.append(LOG_STALLED)
+    if status.is_recovering:
+        found.append(RECOVERING)
+    if status.missing:
+        found.append(MISSING + ", ".join(status.missing))
+    return found

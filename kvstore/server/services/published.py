@@ -1,0 +1,42 @@
+"""Changes the record in which this member publishes its attributes (kvstore.tasks.publication)."""
+
+from __future__ import annotations
+
+import logging
+
+from kvstore.commands import CommandKind
+from kvstore.errors import ApiError
+from kvstore.pb.command_pb2 import PublishRequest
+from kvstore.replica import propose_own
+from kvstore.server.requests.context import ApiContext
+from raft import RaftError, Stopping
+
+logger = logging.getLogger(__name__)
+
+
+async def change_published(context: ApiContext, **changed: int) -> bool:
+    """Change fields of this member's PublishRequest, which must exist. Return whether that is known to be
+    done."""
+    async with context.publishing:  # otherwise one change would undo another
+        try:
+            own = context.store.published_members()[context.replica.node_id]
+            own.comparison = 0  # otherwise the record would begin another comparison
+            for name, value in changed.items():
+                setattr(own, name, value)
+            return await publish(context, own)
+        except (Stopping, ApiError) as error:
+            logger.info("cannot update this member's published attributes: %s", error)
+            return False
+
+
+async def publish(context: ApiContext, request: PublishRequest) -> bool:
+    """Replace this member's record. Return whether that is known to be done. Raises Stopping."""
+    timeout_s = context.settings.request_timeout_s
+    try:
+        await propose_own(context.replica, CommandKind.PUBLISH, request, timeout_s=timeout_s)
+    except Stopping:
+        raise
+    except RaftError as error:
+        logger.info("cannot publish this member's attributes: %s", error)
+        return False
+    return True

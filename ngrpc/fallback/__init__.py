@@ -1,0 +1,1 @@
+"""The same API on grpcio, for installations without the compiled module."""

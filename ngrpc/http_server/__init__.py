@@ -1,0 +1,91 @@
+"""An HTTP/1.1 server for requests that fit into memory. It needs none of the compiled modules.
+
+A transaction takes several requests, so each must be cheap. httptools parses them, and one task per
+connection answers them in order. (aiohttp's server can do more, but takes several times the CPU time, and
+12 MB of memory.)
+
+A request is admitted or refused by its headers alone. The body of a refused request is discarded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from math import inf
+from typing import Generic, TypeVar
+
+from ngrpc.http_server.connection import Connection
+from ngrpc.http_server.messages import HttpError, Request, Response
+
+AnyRequest = TypeVar("AnyRequest", bound=Request)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HttpSettings:
+    body_bytes_max: int
+    bodies_bytes_max: int = 256 << 20
+    """The limit for the bodies of all requests in flight."""
+    connections_max: float = inf
+    idle_s_max: float = 100.0
+    """This includes requests whose headers never end. Go's client keeps idle connections for 90 s. If the
+    server closed one earlier, the close could race with a request, whose outcome would be unknown."""
+    body_s_max: float = 100.0
+    """How long a body may take to arrive."""
+    stalled_s_max: float | None = 100.0
+    """How long a connection may be blocked, by a client that does not read or by a full pipeline."""
+    requires_host: bool = True
+    """Whether to insist on exactly one Host header, as HTTP/1.1 does."""
+    cancels_on_disconnect: bool = False
+    """Whether a request is cancelled when its client leaves. Otherwise it is still carried out."""
+    headers: tuple[tuple[str, str], ...] = ()
+    """Added to every response."""
+
+
+class HttpServer(Generic[AnyRequest]):
+    """Call this object to get the protocol for a new connection."""
+
+    def __init__(
+        self,
+        begin: Callable[[AnyRequest], Callable[[AnyRequest], Awaitable[Response]]],
+        settings: HttpSettings,
+        *,
+        request_type: type[AnyRequest],
+        answer_error: Callable[[Exception, AnyRequest], Response],
+        expected_errors: tuple[type[Exception], ...] = (),
+    ) -> None:
+        """`begin` takes a request whose headers have arrived, and returns the handler to call once its body
+        is complete. Both may raise `expected_errors`. Any other exception is logged, and becomes an
+        HttpError. `answer_error` returns the response for an expected error or an HttpError."""
+        self.begin = begin
+        self.settings = settings
+        self.request_type = request_type
+        self.answer_error = answer_error
+        self.expected_errors: tuple[type[Exception], ...] = (HttpError, *expected_errors)
+        self.connections: set[Connection] = set()
+        self.bodies_bytes = 0
+        """The size of the bodies of all requests in flight."""
+        self.is_closing = False
+
+    def __call__(self) -> asyncio.Protocol:
+        return Connection(self)
+
+    async def close(self, timeout_s: float) -> None:
+        """Close all connections. Requests in flight get `timeout_s` to finish."""
+        self.is_closing = True
+        answering = [each.answering for each in self.connections if each.answering is not None]
+        for connection in list(self.connections):
+            if connection.answering is None:
+                connection.close()
+        if answering:
+            _, late = await asyncio.wait(answering, timeout=timeout_s)
+            for task in late:
+                task.cancel()
+            await asyncio.gather(*late, return_exceptions=True)
+        for connection in list(self.connections):
+            connection.close()
+
+    def disconnect(self) -> None:
+        """Abort the present connections, even if they wait for responses. New ones are still served."""
+        for connection in list(self.connections):
+            connection.abort()

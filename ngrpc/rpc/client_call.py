@@ -1,0 +1,414 @@
+"""The call objects that clients use, as in grpc.aio."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+import weakref
+from collections.abc import Callable, Generator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ngrpc import _http2
+from ngrpc.rpc.call import EOF, UNSENT_BYTES_MAX, Call, Messages, convert
+from ngrpc.rpc.compression import CompressionError, compress
+from ngrpc.rpc.link import Link
+from ngrpc.rpc.metadata import from_headers
+from ngrpc.status import (
+    CODES,
+    AioRpcError,
+    Metadata,
+    RpcError,
+    StatusCode,
+    UsageError,
+    code_of,
+    message_of,
+)
+
+if TYPE_CHECKING:
+    from ngrpc.rpc.client import Channel
+
+logger = logging.getLogger(__name__)
+
+_CODE_OF_RESET: Final = {
+    _http2.REFUSED_STREAM: StatusCode.UNAVAILABLE,
+    _http2.CANCEL: StatusCode.CANCELLED,
+    _http2.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
+    _http2.INADEQUATE_SECURITY: StatusCode.PERMISSION_DENIED,
+}
+
+_CODE_OF_HTTP: Final = {
+    b"400": StatusCode.INTERNAL,
+    b"401": StatusCode.UNAUTHENTICATED,
+    b"403": StatusCode.PERMISSION_DENIED,
+    b"404": StatusCode.UNIMPLEMENTED,
+    b"429": StatusCode.UNAVAILABLE,
+    b"502": StatusCode.UNAVAILABLE,
+    b"503": StatusCode.UNAVAILABLE,
+    b"504": StatusCode.UNAVAILABLE,
+}
+
+
+class Outcome(NamedTuple):
+    """How a call ended."""
+
+    code: StatusCode
+    details: str
+    trailing: Metadata = ()
+    is_given_up: bool = False
+    """Whether this side cancelled the call."""
+
+
+_CANCELLED: Final = Outcome(StatusCode.CANCELLED, "Locally cancelled by application!", is_given_up=True)
+RETRIES_MAX: Final = 3
+"""The most transparent retries of a call that was refused before it began: several servers may shut down one
+after the other."""
+
+_EXPIRED: Final = Outcome(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+_CLOSED: Final = Outcome(StatusCode.CANCELLED, "the channel was closed", is_given_up=True)
+
+
+class ClientCall(Call):
+    """A call, which begins when this object is made. Messages can be written and read until it ends. When the
+    last reference to it disappears, the call is cancelled."""
+
+    def __init__(
+        self,
+        channel: Channel,
+        headers: list[tuple[bytes, bytes]],
+        timeout_s: float | None,
+        encoding: bytes | None,
+        serializer: Any,
+        deserializer: Any,
+        request: bytes | None,
+    ) -> None:
+        """`request` is the only message, or None if messages will be written."""
+        loop = asyncio.get_running_loop()
+        self._channel = channel
+        self._headers = headers
+        self._encoding = encoding
+        self._serializer = serializer
+        self._deserializer = deserializer
+        self._request = request
+        self._retries_left = RETRIES_MAX
+        self._early_link: Link | None = None
+        """Where the call was sent while the channel is still dialling (ngrpc.early_method)."""
+        self._outcome: asyncio.Future[Outcome] = loop.create_future()
+        self._begun: asyncio.Future[None] | None = None
+        """Set when the response's headers have arrived. None if no task waits for them."""
+        self._feeding: asyncio.Task[None] | None = None
+        self._deadline_s: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        if timeout_s is not None:
+            self._deadline_s = loop.time() + timeout_s
+            self._timer = loop.call_later(timeout_s, self._expire)
+        self._opening: asyncio.Task[None] | None = None
+        link = channel.live_link
+        if link is not None:
+            self._open(link)
+        else:
+            self._opening = loop.create_task(self._dial())
+
+    def __del__(self) -> None:
+        link, stream = self._link, self._stream
+        if link is not None and stream is not None and not stream.is_closed and not link.loop.is_closed():
+            # The garbage collector may run in another thread.
+            link.loop.call_soon_threadsafe(stream.reset, _http2.CANCEL)
+
+    def feed(self, requests: Any) -> None:
+        """Send all messages of an iterable, then call `done_writing`."""
+        self._feeding = asyncio.get_running_loop().create_task(self._feed(requests))
+
+    async def _feed(self, requests: Any) -> None:
+        try:
+            if hasattr(requests, "__aiter__"):
+                async for request in requests:
+                    await self.write(request)
+            else:
+                for request in requests:
+                    await self.write(request)
+            await self.done_writing()
+        except RpcError:
+            self.cancel()  # does nothing if the call is over, which is the usual reason
+        except Exception as error:
+            logger.exception("the requests of a call cannot be made: %s", type(error).__name__)
+            self._give_up(
+                Outcome(StatusCode.CANCELLED, f"the requests cannot be made: {type(error).__name__}")
+            )
+
+    # What callers use ----------------------------------------------------------------------------------
+
+    async def read(self) -> Any:
+        """Return the next message, or EOF if the call has ended with OK. Raises AioRpcError."""
+        await self.wait_for_connection()
+        message = None
+        if self._stream is not None:
+            try:
+                message = await self._next_message()
+            except CompressionError as error:
+                self._give_up(Outcome(error.code, str(error)))
+        if message is None:
+            self._raise_unless_ok(await self._ended())
+            return EOF
+        return convert(self._deserializer, message)
+
+    async def write(self, request: Any) -> None:
+        """Send a message, and wait until the call's send buffer is below its limit. Raises AioRpcError."""
+        if self._stream is None:
+            await self.wait_for_connection()
+        if self._outcome.done():
+            self._raise_unless_ok(self._outcome.result())
+            raise UsageError("the call is over")
+        assert self._stream is not None
+        if self._stream.is_answered:
+            raise UsageError("done_writing was called")
+        message = request if self._serializer is None else convert(self._serializer, request)
+        await self._send(compress(message, self._encoding) if self._encoding else message)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether `write_nowait` may be called: the call is in progress, and its send buffer is below the
+        limit."""
+        stream, link = self._stream, self._link
+        if stream is None or link is None or self._writer is not None:
+            return False
+        return link.has_room(stream, UNSENT_BYTES_MAX)
+
+    def write_nowait(self, message: bytes) -> None:
+        """Send a serialized message immediately, not at the end of this event loop iteration. Requires
+        `has_room`."""
+        stream, link = self._stream, self._link
+        assert stream is not None and link is not None
+        link.send_now(stream, compress(message, self._encoding) if self._encoding else message)
+
+    async def done_writing(self) -> None:
+        """Tell the server that no more messages will come."""
+        await self.wait_for_connection()
+        if self._stream is not None and self._link is not None:
+            self._stream.finish()
+
+    async def wait_for_connection(self) -> None:
+        """Wait until the call was sent, or has failed."""
+        if self._opening is not None and not self._opening.done():
+            await asyncio.wait([self._opening])
+
+    def cancel(self) -> bool:
+        """Cancel the call. Return False if it was over."""
+        if self._outcome.done():
+            return False
+        self._give_up(_CANCELLED)
+        return True
+
+    def cancelled(self) -> bool:
+        return self._outcome.done() and self._outcome.result().code is StatusCode.CANCELLED
+
+    def done(self) -> bool:
+        return self._outcome.done()
+
+    def time_remaining(self) -> float | None:
+        if self._deadline_s is None:
+            return None
+        return max(0.0, self._deadline_s - asyncio.get_running_loop().time())
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        self._outcome.add_done_callback(lambda _: callback(self))
+
+    async def code(self) -> StatusCode:
+        return (await self._ended()).code
+
+    async def details(self) -> str:
+        return (await self._ended()).details
+
+    async def trailing_metadata(self) -> Metadata:
+        return (await self._ended()).trailing
+
+    async def initial_metadata(self) -> Metadata:
+        """Return the metadata that the server sent before its first message."""
+        await self.wait_for_connection()
+        while not self._outcome.done() and self._stream is not None and not self._stream.is_begun:
+            if self._begun is None:
+                self._begun = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._begun])
+        return self._initial()
+
+    def __aiter__(self) -> Messages:
+        return Messages(self)
+
+    # The connection, and the end -----------------------------------------------------------------------
+
+    async def _dial(self) -> None:
+        if (b":path", self._channel.settings.early_method.encode()) in self._headers:
+            self._channel.early_calls[self._open_early] = None
+        try:
+            link = await self._channel.link()
+        except (OSError, ValueError) as error:  # ValueError for an invalid host name
+            text = f"failed to connect to {self._channel.target}: {_reason_of(error)}"
+            self._finish(_CLOSED if self._channel.is_closed else Outcome(StatusCode.UNAVAILABLE, text))
+        except Exception as error:
+            logger.exception("dialling %s failed", self._channel.target)
+            self._finish(Outcome(StatusCode.UNKNOWN, f"dialling failed: {error!r}"))
+        else:
+            early_link, self._early_link = self._early_link, None
+            if link is early_link:
+                self.wake()
+            elif not self._outcome.done():
+                self._open(link)
+        finally:
+            self._channel.early_calls.pop(self._open_early, None)
+
+    def _open_early(self, link: Link) -> None:
+        if not self._outcome.done():
+            self._early_link = link
+            self._open(link)
+
+    def _open(self, link: Link) -> None:
+        try:
+            stream = link.http2.open(self._headers)
+        except _http2.ConnectionFault as fault:
+            if not self._retry():  # the server has just begun to shut down
+                self._finish(Outcome(StatusCode.UNAVAILABLE, str(fault)))
+            return
+        self._link, self._stream = link, stream
+        stream.call = self._waker()
+        if self._request is not None:
+            stream.send(compress(self._request, self._encoding) if self._encoding else self._request)
+            stream.finish()
+
+    def _retry(self) -> bool:
+        """Retry a call that reached no handler, on another connection if necessary. Return False if that
+        is impossible."""
+        if self._request is None or not self._retries_left or self._channel.is_closed:
+            return False
+        self._retries_left -= 1
+        self._opening = asyncio.get_running_loop().create_task(self._dial())
+        return True
+
+    def _waker(self) -> Any:
+        """Return the object that the stream wakes. It must not keep the call alive."""
+        return _WeakWaker(self)
+
+    def wake(self) -> None:
+        if self._early_link is not None:
+            return  # the dial decides whether this connection counts
+        stream = self._stream
+        assert stream is not None
+        if stream.fault is not None:
+            self._give_up(Outcome(CODES[stream.fault_status], stream.fault))
+        elif not self._outcome.done() and (stream.is_ended or stream.is_closed):
+            if stream.error_code == _http2.REFUSED_STREAM and not stream.is_begun and self._retry():
+                return
+            self._finish(self._outcome_of(stream))
+            if not stream.is_answered:
+                # The server has answered, and needs no more requests.
+                stream.reset(_http2.NO_ERROR)
+        if self._begun is not None and not self._begun.done():
+            self._begun.set_result(None)
+        super().wake()
+
+    def _outcome_of(self, stream: _http2.Stream) -> Outcome:
+        """Return how the call ended, according to its ended stream."""
+        headers = stream.headers if stream.trailers is None else stream.trailers
+        found = dict(headers)
+        status = found.get(b"grpc-status")
+        if status is not None:
+            return Outcome(
+                code_of(status), message_of(found.get(b"grpc-message", b"")), from_headers(headers)
+            )
+        assert self._link is not None
+        if stream.error_code == _http2.CANCEL and self.time_remaining() == 0:
+            return _EXPIRED  # the server noticed it first
+        if self._link.transport is None:
+            return _CLOSED if self._channel.is_closed else Outcome(StatusCode.UNAVAILABLE, self._link.cause)
+        if stream.error_code or not stream.is_ended:
+            code = _CODE_OF_RESET.get(stream.error_code, StatusCode.INTERNAL)
+            return Outcome(code, f"the stream was reset, with error {stream.error_code} of HTTP/2")
+        http_status = dict(stream.headers).get(b":status", b"")
+        text = (
+            f"the server answered without a status of gRPC, and with {http_status.decode('latin-1')} of HTTP"
+        )
+        return Outcome(_CODE_OF_HTTP.get(http_status, StatusCode.UNKNOWN), text)
+
+    def _expire(self) -> None:
+        self._give_up(_EXPIRED)
+
+    def _give_up(self, outcome: Outcome) -> None:
+        if self._outcome.done():
+            return
+        self._finish(outcome)
+        if self._stream is not None and self._link is not None:
+            self._stream.reset(_http2.CANCEL)
+        if self._opening is not None:
+            self._opening.cancel()
+
+    def _finish(self, outcome: Outcome) -> None:
+        if self._outcome.done():
+            return
+        self._outcome.set_result(outcome)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._feeding is not None:
+            self._feeding.cancel()
+
+    def _initial(self) -> Metadata:
+        return () if self._stream is None else from_headers(self._stream.headers)
+
+    def _raise_unless_ok(self, outcome: Outcome) -> None:
+        if outcome.is_given_up:
+            raise asyncio.CancelledError(outcome.details)
+        if outcome.code is not StatusCode.OK:
+            raise AioRpcError(outcome.code, self._initial(), outcome.trailing, outcome.details)
+
+    async def _ended(self) -> Outcome:
+        if self._outcome.done():
+            return self._outcome.result()
+        return await asyncio.shield(self._outcome)
+
+
+class _WeakWaker:
+    """Wakes a call through a weak reference."""
+
+    __slots__ = ("_call",)
+
+    def __init__(self, call: ClientCall) -> None:
+        self._call = weakref.ref(call)
+
+    def wake(self) -> None:
+        call = self._call()
+        if call is not None:
+            call.wake()
+
+
+class UnaryCall(ClientCall):
+    """A call with one response, which can be awaited. Cancelling the wait cancels the call."""
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._answer().__await__()
+
+    async def _answer(self) -> Any:
+        try:
+            outcome = await self._ended()
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+        self._raise_unless_ok(outcome)
+        message = None if self._stream is None else self._stream.take()
+        if message is None:
+            raise self._broken(StatusCode.INTERNAL, "the server answered with no message", outcome)
+        try:
+            return convert(self._deserializer, self._decompressed(message))
+        except CompressionError as error:
+            raise self._broken(error.code, str(error), outcome) from None
+
+    def _broken(self, code: StatusCode, text: str, outcome: Outcome) -> AioRpcError:
+        return AioRpcError(code, self._initial(), outcome.trailing, text)
+
+
+def _reason_of(error: Exception) -> str:
+    """Return why connecting failed, as the operating system's message if there is one."""
+    if isinstance(error, socket.gaierror):  # has error numbers of its own
+        return str(error.strerror)
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return os.strerror(error.errno)
+    return str(error) or "no answer"

@@ -1,0 +1,165 @@
+"""An HTTP/2 connection on a socket: the common part of servers and clients.
+
+What is sent on a connection during one event loop iteration is coalesced into one write at its end, except
+by `send_now`, and by `answer` for a call that is alone. If the other side reads nothing, the socket's buffer
+fills. From then on data waits in the streams, and their writers wait, too.
+
+Reading and writing are compiled (_link.pxi). This file has the beginning, the end and the timeouts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from typing import Final, cast
+
+from ngrpc import _http2
+from ngrpc.options import Settings
+from ngrpc.sockets.forks import close_socket_on_fork
+
+logger = logging.getLogger(__name__)
+
+WRITE_BYTES: Final = 256 * 1024
+"""The most bytes in one write to the socket. Its buffer has about this size, so that calls share it
+fairly."""
+
+CONNECTION_WINDOW_BYTES: Final = 16 * 1024 * 1024
+
+
+class Link(_http2.LinkBase, asyncio.Protocol):
+    """One connection. Wakes the call of each stream that has changed."""
+
+    def __init__(self, settings: Settings, *, is_client: bool, memory: _http2.Memory | None = None) -> None:
+        """`memory` is shared by the connections of a server."""
+        self._settings = settings
+        self.stalled_write_s = settings.stalled_write_s
+        http2 = _http2.Connection(
+            is_client,
+            streams_max=settings.streams_max,
+            window_bytes=settings.window_bytes,
+            connection_window_bytes=CONNECTION_WINDOW_BYTES,
+            message_bytes_max=settings.message_bytes_max,
+            header_bytes_max=settings.header_bytes_max,
+            held_bytes_max=settings.held_bytes_max,
+            memory=memory,
+        )
+        super().__init__(http2, asyncio.get_running_loop(), WRITE_BYTES, settings.flush_bytes_max)
+        self.cause = ""
+        """Why the connection ended, if this side knows it."""
+        self._made_s = self._busy_s = self._taken_s = self.loop.time()
+        self._taken_bytes = 0
+        """How much the socket had sent when that last increased."""
+        self._next_check: asyncio.TimerHandle | None = None
+        self._is_server = not is_client
+        self._sent_s, self._sent_bytes = self._made_s, 0
+        """When a check last found that more had been sent, and how much that was."""
+
+    def begin_call(self, stream: _http2.Stream) -> None:
+        """Called on a server when an open stream has changed that has no call yet. For subclasses."""
+
+    def call_failed(self, stream: _http2.Stream, error: Exception) -> None:
+        """Called if `begin_call` or a call's `wake` has raised an exception."""
+        logger.error("a call failed: %s", type(error).__name__, exc_info=error)
+        stream.reset(_http2.INTERNAL_ERROR)
+
+    def ended(self) -> None:
+        """Called after the connection has ended and every call was woken. For subclasses."""
+
+    # What the event loop calls -------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.set_write_buffer_limits(high=WRITE_BYTES)
+        if own := transport.get_extra_info("socket"):
+            close_socket_on_fork(own, owner=self)
+        self._check()
+        self.flush()
+
+    def eof_received(self) -> bool:
+        self.cause = self.cause or self.http2.goodbye or "the other side closed the connection"
+        return False
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if not self.cause:
+            self.cause = str(error) if error else self.http2.goodbye or "the connection was closed"
+        self.transport = self.http2.on_output = None
+        if self._next_check is not None:
+            self._next_check.cancel()
+        self.notify(self.http2.close())
+        self.ended()
+
+    # For servers and clients ---------------------------------------------------------------------------
+
+    def silent_s(self) -> float:
+        """Return for how long nothing was received."""
+        return self.loop.time() - self.last_received_s
+
+    def end(self, cause: str) -> None:
+        """End the connection at once, and every call on it."""
+        self.cause = self.cause or cause
+        self.http2.terminate(_http2.NO_ERROR)
+        transport = self.transport
+        if transport is None:
+            return
+        if not self.is_blocked and not self.is_ending:
+            with contextlib.suppress(_http2.ConnectionFault):
+                self.write_output()
+        self.is_ending = True
+        if transport.get_write_buffer_size() or transport.get_extra_info("ssl_object") is not None:
+            transport.abort()  # closing TLS would wait for the other side
+        else:
+            transport.close()
+
+    # Keepalive and timeouts
+    # -------------------------------------------------------------------------------------
+
+    def _check(self) -> None:
+        """Check regularly whether the connection is alive, has begun with HTTP/2, and accepts data."""
+        now_s = self.loop.time()
+        cause = self._fault(now_s)
+        if cause is not None:
+            self.end(cause)
+            return
+        settings = self._settings
+        interval_s = min(settings.keepalive_s, settings.stalled_write_s, settings.idle_timeout_s or math.inf)
+        if not self.http2.is_ready:
+            interval_s = min(interval_s, settings.handshake_timeout_s)
+        elif self.pinged_s is not None:
+            interval_s = min(interval_s, settings.keepalive_timeout_s)
+        self._next_check = self.loop.call_later(max(interval_s / 4, 0.01), self._check)
+
+    def _fault(self, now_s: float) -> str | None:
+        """Return why the connection must end, or None. Send a ping if one is due."""
+        settings, http2 = self._settings, self.http2
+        if self._is_stalled(now_s):
+            return "the other side accepted no data for too long"
+        if not http2.is_ready:
+            return "handshake timeout" if now_s - self._made_s > settings.handshake_timeout_s else None
+        if http2.streams:
+            self._busy_s = now_s
+        elif settings.idle_timeout_s and now_s - self._busy_s > settings.idle_timeout_s:
+            return "it was idle"
+        if self.pinged_s is not None:
+            return "keepalive timeout" if now_s - self.pinged_s > settings.keepalive_timeout_s else None
+        if self._silence_s(now_s) >= settings.keepalive_s and (settings.pings_idle or http2.streams):
+            self.pinged_s = now_s
+            http2.ping()
+        return None
+
+    def _silence_s(self, now_s: float) -> float:
+        """Return for how long nothing was received, or a server has sent nothing. The ping of a client waits
+        behind its upload, so on a thin link only the server's own ping shows that the connection lives."""
+        if self.http2.sent_bytes > self._sent_bytes:
+            self._sent_s, self._sent_bytes = now_s, self.http2.sent_bytes
+        return now_s - (min(self.last_received_s, self._sent_s) if self._is_server else self.last_received_s)
+
+    def _is_stalled(self, now_s: float) -> bool:
+        """Whether the socket has unsent data, and has sent none of it for too long."""
+        assert self.transport is not None
+        waiting_bytes = self.transport.get_write_buffer_size()
+        taken_bytes = self.http2.sent_bytes - waiting_bytes
+        if not waiting_bytes or taken_bytes > self._taken_bytes:
+            self._taken_bytes, self._taken_s = taken_bytes, now_s
+        return now_s - self._taken_s > self.stalled_write_s

@@ -1,0 +1,379 @@
+"""The context that handlers get, like grpc.aio's ServicerContext, and the task that runs the handler."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from ngrpc import _http2
+from ngrpc.rpc.call import EOF, UNSENT_BYTES_MAX, Call, Messages, convert
+from ngrpc.rpc.compression import ENCODINGS, Compression, CompressionError, compress
+from ngrpc.rpc.metadata import from_headers, to_headers
+from ngrpc.rpc.send_budget import UNREAD, Kind, SendBudget
+from ngrpc.sockets.peer import Identities
+from ngrpc.status import CODES, AbortError, Metadata, StatusCode, UsageError, message_header, number_of
+
+if TYPE_CHECKING:
+    from ngrpc.rpc.server import ServerLink
+
+logger = logging.getLogger(__name__)
+
+_TASK_NAME: Final = "ngrpc call"
+"""Without it asyncio would generate a name for each task, which is slower."""
+
+_PREFIX_BYTES: Final = 5
+"""gRPC's framing of each message."""
+
+
+class _Status:
+    """The status that a handler has set in advance."""
+
+    __slots__ = ("code", "details", "trailing")
+
+    def __init__(self) -> None:
+        self.code: Any = StatusCode.OK
+        self.details = ""
+        self.trailing: Metadata = ()
+
+
+class ServerCall(Call):
+    """A call at a server, with or without a task."""
+
+    _link: ServerLink
+    _stream: _http2.Stream
+    _budget: SendBudget | None = None
+    """Where the call has reserved room for its response."""
+
+    def _send_response(self, data: bytes) -> bool:
+        """Queue a unary response. Return False if there is no room for it."""
+        if len(data) > UNSENT_BYTES_MAX:
+            if not has_room_for(self, len(data)):
+                return False
+            self._budget = self._budget or self._link.send_budget(Kind.of_unary(len(data)))
+            self._budget.reserve_nowait(self._stream, len(data))
+        self._stream.send(data)
+        return True
+
+
+def has_room_for(call: ServerCall, size_bytes: int) -> bool:
+    """Return whether a unary response of this size would be sent, and not refused."""
+    if size_bytes <= UNSENT_BYTES_MAX or call._budget is not None:
+        return True
+    return call._link.send_budget(Kind.of_unary(size_bytes)).has_room
+
+
+def send_away(context: ServerContext) -> None:
+    """Tell the client of a call, which may have ended, to make a new connection for further calls (GOAWAY).
+    The present one ends with the last call that was sent on it."""
+    context._link.announce_leave()
+
+
+async def reserve_room(context: ServerContext, size_bytes: int) -> None:
+    """Wait until the connection has room for a response of about this size, or for one message of a stream at
+    a time. The room is reserved until the call ends. Call this once at most."""
+    if context._budget is not None:
+        raise UsageError("the call has reserved room already")
+    kind = Kind.BULK if context._handler.response_streaming else Kind.of_unary(size_bytes)
+    context._budget = context._link.send_budget(kind)
+    await context._budget.reserve(context._stream, size_bytes)
+
+
+class ServerContext(ServerCall, Identities):
+    """The context of a call, which the handler gets with the request. Runs the handler in a task."""
+
+    _status: _Status | None = None
+    _is_next_plain = False
+    _cause: StatusCode | None = None
+    """Why the server cancelled the handler."""
+    _timer: asyncio.TimerHandle | None = None
+    deadline_s: float | None = None
+
+    def __init__(
+        self,
+        link: ServerLink,
+        stream: _http2.Stream,
+        handler: Any,
+        timeout_s: float | None,
+        request: bytes | None = None,
+    ) -> None:
+        """`request`: the first message, if it was taken from the stream already."""
+        self._link = link
+        self._stream = stream
+        self._handler = handler
+        self._request = request
+        self._compression = link.server.compression
+        if timeout_s is not None:
+            self.deadline_s = link.loop.time() + timeout_s
+            self._timer = link.loop.call_at(self.deadline_s, self._expire)
+        link.server.call_count += 1
+        stream.call = self
+        self.task = link.loop.create_task(self._run(), name=_TASK_NAME)
+
+    # For handlers ---------------------------------------------------------------------------------
+
+    async def read(self) -> Any:
+        """Return the next message, or EOF after the client's last one."""
+        message = await self._next_message()
+        return EOF if message is None else convert(self._handler.request_deserializer, message)
+
+    async def write(self, message: Any) -> None:
+        """Send a message, and wait until the call's send buffer is below its limit."""
+        if self._stream.is_answered or self._stream.is_closed:
+            raise UsageError("the call is over")
+        data = convert(self._handler.response_serializer, message)
+        if self._compression:
+            data = self._compressed(data)
+        if len(data) <= UNSENT_BYTES_MAX or self._budget is not None:
+            await self._send(data)
+            return
+        budget = self._link.send_budget(Kind.STREAMED)
+        budget.reserve_nowait(self._stream, len(data))
+        try:
+            await self._send(data)
+        finally:
+            budget.release(self._stream)
+
+    def write_nowait(self, message: bytes) -> bool:
+        """Send a serialized message if `write` would do so without waiting. Return whether it was sent."""
+        stream = self._stream
+        if stream.unsent_bytes + len(message) + _PREFIX_BYTES > UNSENT_BYTES_MAX or self._writer is not None:
+            return False
+        if stream.is_answered or stream.is_closed or self._compression:
+            return False
+        stream.send(message)
+        return True
+
+    async def abort(self, code: Any, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
+        """End the call with a status. Always raises, which ends the handler."""
+        status = self._status or _Status()
+        number = number_of(code) or StatusCode.UNKNOWN.value[0]  # OK is not allowed here
+        self._finish(CODES[number], details or status.details, trailing_metadata or status.trailing)
+        raise AbortError(code, details)
+
+    async def abort_with_status(self, status: Any) -> NoReturn:
+        """Like `abort`, with a grpc.Status."""
+        await self.abort(status.code, status.details, status.trailing_metadata or ())
+
+    async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
+        """Send the response's headers. Call this once at most, before the first message."""
+        if self._stream.is_answering:
+            raise UsageError("the initial metadata was sent already")
+        self._begin(initial_metadata)
+
+    def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
+        self._pending_status().trailing = trailing_metadata
+
+    def set_code(self, code: Any) -> None:
+        """Set the status for when the handler returns. With an error, its answer is not sent."""
+        self._pending_status().code = code
+
+    def set_details(self, details: str) -> None:
+        self._pending_status().details = details
+
+    def code(self) -> int:
+        """Return the number of the code set by `set_code`."""
+        return 0 if self._status is None else number_of(self._status.code)
+
+    def details(self) -> str:
+        return "" if self._status is None else self._status.details
+
+    def trailing_metadata(self) -> Metadata:
+        return () if self._status is None else self._status.trailing
+
+    def set_compression(self, compression: int) -> None:
+        """Compress messages if the client supports it. Call this before anything is sent."""
+        if self._stream.is_answering:
+            raise UsageError("the headers, which name the compression, were sent already")
+        self._compression = Compression(compression)
+
+    def disable_next_message_compression(self) -> None:
+        self._is_next_plain = True
+
+    def invocation_metadata(self) -> Metadata:
+        return from_headers(self._stream.headers)
+
+    def time_remaining(self) -> float | None:
+        """Return the seconds until the deadline, or None without one."""
+        return None if self.deadline_s is None else max(0.0, self.deadline_s - self._link.loop.time())
+
+    def cancelled(self) -> bool:
+        """Whether the client cancelled the call, disconnected, or sent something unacceptable."""
+        return self._cause is not None
+
+    def done(self) -> bool:
+        return self.task.done()
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call `callback` with this context when the handler has ended and its response has mostly been
+        sent."""
+        self.task.add_done_callback(lambda _: callback(self))
+
+    def peer(self) -> str:
+        return self._link.peer
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return the names in the client's certificate, under the keys of grpcio, or {} without one."""
+        return self._link.auth_context()
+
+    # Running the handler -----------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        """Run the handler, and send the resulting status."""
+        handler, stream = self._handler, self._stream
+        try:
+            if handler.request_streaming or handler.response_streaming:
+                await self._answer_many(handler)
+            else:
+                while not stream.is_ended:
+                    await self._wait_for_change()
+                self._answer_once(await handler.unary_unary(self._only_request(), self))
+                if stream.unsent_bytes > UNSENT_BYTES_MAX:
+                    await self._wait_until_sent()
+            if self._status is None:
+                stream.finish()
+            else:
+                self._finish(self._status.code, self._status.details, self._status.trailing)
+        except AbortError:
+            if not stream.is_answered:  # the error came from another call
+                self._finish(StatusCode.UNKNOWN, "another call was aborted", ())
+        except CompressionError as error:
+            self._finish(error.code, str(error), self._refusal_metadata)
+        except asyncio.CancelledError:
+            if self._cause is None:
+                self._finish(StatusCode.CANCELLED, "the handler was cancelled", ())
+                raise
+        except Exception as error:
+            logger.exception("a handler failed: %s", type(error).__name__)
+            self._finish(StatusCode.UNKNOWN, f"Unexpected {type(error)}", ())
+        finally:
+            self._release()
+
+    def _only_request(self) -> Any:
+        message, self._request = self._request, None
+        if message is None:
+            message = self._stream.take()
+        if message is None:
+            self._finish(StatusCode.INTERNAL, "the call ended without a request", ())
+            raise AbortError
+        if type(message) is not bytes:
+            message = self._decompressed(message)
+        return convert(self._handler.request_deserializer, message)
+
+    def _answer_once(self, response: Any) -> None:
+        if self._status is not None and number_of(self._status.code):
+            return
+        data = convert(self._handler.response_serializer, response)
+        if self._compression:
+            data = self._compressed(data)
+        if self._status is None and len(data) <= UNSENT_BYTES_MAX:
+            self._link.answer(self._stream, data)
+        elif not self._send_response(data):
+            self._finish(StatusCode.RESOURCE_EXHAUSTED, UNREAD, ())
+
+    async def _answer_many(self, handler: Any) -> None:
+        """Run a handler that receives or sends many messages."""
+        request: Any = Messages(self)
+        if not handler.request_streaming:
+            while not self._stream.is_ended:
+                await self._wait_for_change()
+            request = self._only_request()
+        if not handler.response_streaming:
+            self._answer_once(await handler.stream_unary(request, self))
+            await self._wait_until_sent()
+            return
+        behaviour = handler.stream_stream if handler.request_streaming else handler.unary_stream
+        responses = behaviour(request, self)
+        if not hasattr(responses, "__aiter__"):
+            await responses
+            return
+        try:
+            async for response in responses:
+                await self.write(response)
+        finally:
+            if hasattr(responses, "aclose"):
+                await responses.aclose()
+
+    def _pending_status(self) -> _Status:
+        if self._status is None:
+            self._status = _Status()
+        return self._status
+
+    def _begin(self, initial: Metadata) -> None:
+        """Queue the headers, which name the compression."""
+        headers = to_headers(initial)
+        if self._compression:
+            headers.append((b"grpc-encoding", ENCODINGS[self._compression]))
+        self._stream.begin(headers)
+
+    def _compressed(self, data: bytes) -> bytes:
+        """Compress a message if the client supports it."""
+        encoding = ENCODINGS[self._compression]
+        if not self._stream.is_answering:
+            accepted = dict(self._stream.headers).get(b"grpc-accept-encoding", b"")
+            if encoding not in accepted.replace(b" ", b"").split(b","):
+                self._compression = Compression.NoCompression
+                return data
+            self._begin(())
+        if self._is_next_plain:
+            self._is_next_plain = False
+            return data
+        return compress(data, encoding)
+
+    def wake(self) -> None:
+        stream = self._stream
+        if stream.fault is not None and not stream.is_answered:
+            self._finish(CODES[stream.fault_status], stream.fault, self._refusal_metadata)
+            self._cancel(CODES[stream.fault_status])
+        elif (stream.is_closed and not stream.is_answered) or stream.error_code:
+            self._cancel(StatusCode.CANCELLED)
+        else:
+            super().wake()
+
+    @property
+    def _refusal_metadata(self) -> Metadata:
+        """The trailers for a malformed or oversized request. A handler with a single request starts only when
+        that is complete, so it has not seen the request."""
+        return () if self._handler.request_streaming else self._link.server.refusal_metadata
+
+    def _expire(self) -> None:
+        if self._stream.unsent_bytes:
+            # The client does not accept data, so it would not accept the status either.
+            self._stream.reset(_http2.CANCEL)
+        else:
+            self._finish(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", ())
+        self._cancel(StatusCode.DEADLINE_EXCEEDED)
+
+    def _cancel(self, cause: StatusCode) -> None:
+        if self._cause is not None or self.task.done():
+            return
+        self._cause = cause
+        if inspect.getcoroutinestate(self.task.get_coro()) == inspect.CORO_CREATED:  # type: ignore[arg-type]
+            self._release()  # `_run` never starts, so it cannot do this
+        self.task.cancel()
+
+    def _finish(self, code: Any, details: str, trailing: Metadata) -> None:
+        if self._stream.is_answered:
+            return
+        self._stream.finish(status_headers(code, details, trailing))
+
+    def _release(self) -> None:
+        """Release everything: the count of calls, the reserved room, the timer, and a reference cycle."""
+        if self._budget is not None:
+            self._budget.release(self._stream)
+        self._link.server.forget_call()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._stream.call = None
+
+
+def status_headers(code: Any, details: str, trailing: Metadata = ()) -> list[tuple[bytes, bytes]]:
+    """Return the trailers for a status. `code` may be grpcio's StatusCode or a number, too."""
+    headers = [(b"grpc-status", b"%d" % number_of(code))]
+    if details:
+        headers.append((b"grpc-message", message_header(details)))
+    if trailing:
+        headers.extend(to_headers(trailing))
+    return headers

@@ -1,0 +1,1 @@
+"""Sockets: parsing addresses, dialling, listening, and identifying the peer."""

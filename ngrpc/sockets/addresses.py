@@ -1,0 +1,155 @@
+"""Addresses to listen on and to dial, written as in gRPC: "host:port", "dns:///host:port", "unix:PATH"."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import socket
+import stat
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeVar
+
+from ngrpc.sockets import names
+from ngrpc.sockets.tcp_keepalive import enable_keepalive
+
+BACKLOG: Final = 1024
+"""Connections that may wait to be accepted. The kernel may allow fewer."""
+
+Protocol = TypeVar("Protocol", bound=asyncio.BaseProtocol)
+
+NEXT_ADDRESS_DELAY_S: Final = 0.25
+"""How long an address may take to answer before the next one of the same name is tried, too (RFC 8305)."""
+
+
+class HostPort(NamedTuple):
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def parse_target(target: str) -> HostPort | str:
+    """Return a host and a port, or the path of a UNIX socket. Raises ValueError."""
+    if target.startswith("unix:") and target != "unix:":
+        path = target.removeprefix("unix:")
+        return path.removeprefix("//") if path.startswith("///") else path
+    for scheme in ("dns:///", "dns:", "ipv4:", "ipv6:"):
+        if target.startswith(scheme):
+            target = target.removeprefix(scheme)
+            break
+    host, _, port = target.rpartition(":")
+    if not host or not port.isascii() or not port.isdecimal() or int(port) > 65535:
+        raise ValueError(f"bad address {target!r}: it must be host:port or unix:PATH")
+    return HostPort(host.removeprefix("[").removesuffix("]"), int(port))
+
+
+def listening_host(host: str) -> str:
+    """Return the host to bind for `host`. "::" is every address of both families, and so those of IPv4 if the
+    kernel has no IPv6. "0.0.0.0" is only those of IPv4."""
+    if host == "::":
+        try:
+            socket.socket(socket.AF_INET6).close()
+        except OSError as error:
+            if error.errno == errno.EAFNOSUPPORT:
+                return "0.0.0.0"  # noqa: S104  # every address was asked for
+    return host
+
+
+def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
+    """Return a bound socket for each address of `target`. Raises OSError, ValueError."""
+    endpoint = parse_target(target)
+    if isinstance(endpoint, str):
+        return [_unix_socket(endpoint)]
+    host = listening_host(endpoint.host)
+    found = socket.getaddrinfo(host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    bound: list[socket.socket] = []
+    refusal: OSError | None = None
+    port = endpoint.port
+    for family, kind, protocol, _, address in found:
+        listening = socket.socket(family, kind, protocol)
+        try:
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if reuses_port:
+                listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            if family == socket.AF_INET6:
+                listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, endpoint.host != "::")
+            # If port 0 was requested, all addresses use the port that the first one got.
+            listening.bind((address[0], port, *address[2:]))
+            listening.listen(BACKLOG)
+        except OSError as error:
+            listening.close()
+            if endpoint.port and error.errno == errno.EADDRINUSE:
+                # Otherwise some clients would reach this server, and some another one.
+                for other in bound:
+                    other.close()
+                raise
+            refusal = error
+            continue
+        port = listening.getsockname()[1]
+        bound.append(listening)
+    # "localhost" often has two addresses, and on many machines one of them does not exist.
+    if not bound:
+        raise refusal or OSError(f"{target} has no address")
+    return bound
+
+
+def _unix_socket(path: str) -> socket.socket:
+    # A stale socket file would block the path.
+    with contextlib.suppress(FileNotFoundError):
+        if stat.S_ISSOCK(os.stat(path).st_mode) and not _is_listening(path):
+            os.unlink(path)
+    listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        listening.bind(path)
+        listening.listen(BACKLOG)
+    except OSError:
+        listening.close()
+        raise
+    return listening
+
+
+def _is_listening(path: str) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as dialled:
+        try:
+            dialled.connect(path)
+        except ConnectionRefusedError:
+            return False
+        except OSError:
+            return True
+        return True
+
+
+async def resolve_endpoint(endpoint: HostPort | str) -> list[HostPort | str]:
+    """Return the numeric addresses of `endpoint`, in the resolver's order. Raises OSError."""
+    if isinstance(endpoint, str):
+        return [endpoint]
+    try:
+        # A numeric address needs no resolver, and so no other thread.
+        socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return [endpoint]
+    except socket.gaierror:
+        found = await names.look_up(endpoint.host, endpoint.port)
+    except UnicodeError as error:  # an invalid name, such as "a..b"
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from error
+    numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+    return [HostPort(socket.getnameinfo(address, numeric)[0], endpoint.port) for *_, address in found]
+
+
+async def connect(endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any) -> Protocol:
+    """Connect to an address that `resolve_endpoint` has returned. Raises OSError.
+
+    The event loop must create the socket. If it were given one, and the other side closed the connection
+    immediately, both uvloop 0.23 and, later, Python would close the descriptor, which by then may belong to
+    another file.
+    """
+    loop = asyncio.get_running_loop()
+    if isinstance(endpoint, str):
+        _, protocol = await loop.create_unix_connection(protocol_factory, endpoint, **tls)
+    else:
+        transport, protocol = await loop.create_connection(protocol_factory, *endpoint, **tls)
+        if not transport.is_closing() and (dialled := transport.get_extra_info("socket")):
+            enable_keepalive(dialled)
+    return protocol

@@ -1,0 +1,190 @@
+"""TLS certificates from files. Servers and clients reload changed files, since they may run longer than
+those are valid.
+
+Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA without its root.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from ngrpc.tls.expiry import first_to_expire, from_pem
+from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
+
+logger = logging.getLogger(__name__)
+
+_MISMATCH: Final = "KEY_VALUES_MISMATCH"
+
+
+def server_credentials(
+    certificate: str, key: str, client_authorities: str = "", restrictions: Restrictions = UNRESTRICTED
+) -> ssl.SSLContext:
+    """Return a server's TLS context, from paths of PEM files. With `client_authorities`, clients need a
+    certificate signed by one of these CAs.
+
+    Raises OSError and ValueError, which name the file.
+    """
+    return _ReloadingContext.of(_Files(True, certificate, key, client_authorities, restrictions))
+
+
+def channel_credentials(
+    authorities: str = "", certificate: str = "", key: str = "", restrictions: Restrictions = UNRESTRICTED
+) -> ssl.SSLContext:
+    """Return a client's TLS context. It accepts certificates of `authorities`, by default those that the
+    system trusts, and presents `certificate` on request. Raises OSError and ValueError, which name the
+    file."""
+    if bool(certificate) != bool(key):
+        raise ValueError(f"{certificate or key}: a certificate and its key must be given together")
+    return _ReloadingContext.of(_Files(False, certificate, key, authorities, restrictions))
+
+
+def certificate_expiry_s(credentials: ssl.SSLContext) -> float:
+    """Return the Unix time at which the certificate chain expires that a context from `server_credentials`
+    presents to new connections; 0 if it cannot be parsed."""
+    chain, authorities = map(from_pem, pem_in_use(credentials))
+    return first_to_expire(chain, authorities).expires_s if chain else 0
+
+
+def pem_in_use(credentials: ssl.SSLContext) -> tuple[bytes, bytes]:
+    """Return the certificate file and the file of CAs with which a context of this module begins new
+    connections. They differ from those on disk while these cannot be loaded. Either may be empty."""
+    assert isinstance(credentials, _ReloadingContext)
+    return credentials.current_pem()
+
+
+class _Files(NamedTuple):
+    is_server: bool
+    certificate: str
+    key: str
+    authorities: str
+    restrictions: Restrictions
+
+    def stamp(self) -> tuple[object, ...]:
+        """Return a value that changes with the files."""
+        paths = (self.certificate, self.key, self.authorities, self.restrictions.crl)
+        try:
+            found = [os.stat(path) for path in paths if path]
+        except OSError as error:  # loading them reports it
+            return (error.filename,)
+        return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
+
+    def load_into(self, context: ssl.SSLContext) -> tuple[bytes, bytes]:
+        """Load the files, and return the contents of `certificate` and `authorities`."""
+        (self._load_server if self.is_server else self._load_client)(context)
+        self.restrictions.apply(context)
+        return _read(self.certificate), _read(self.authorities)
+
+    def _load_client(self, context: ssl.SSLContext) -> None:
+        if self.authorities:
+            _load_authorities(context, self.authorities)
+        else:
+            context.load_default_certs()
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        if self.certificate:
+            _load_certificate(context, self.certificate, self.key)
+
+    def _load_server(self, context: ssl.SSLContext) -> None:
+        _load_certificate(context, self.certificate, self.key)
+        if self.authorities:
+            _load_authorities(context, self.authorities)
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            # Without tickets, each connection presents its certificate again, which may have expired.
+            context.options |= ssl.OP_NO_TICKET
+            context.num_tickets = 0
+
+
+class _ReloadingContext(ssl.SSLContext):
+    """Begins each connection with the current files.
+
+    Whenever these change, a new context takes over. It has no cached TLS sessions. With the old context,
+    clients could resume a session without their certificates being checked again.
+    """
+
+    _files: _Files
+    _stamp: tuple[object, ...]
+    _pem: tuple[bytes, bytes]
+    _protocols: tuple[str, ...] = ()
+    _newest: ssl.SSLContext | None = None
+    """The context that has taken over, if the files have changed."""
+
+    @classmethod
+    def of(cls, files: _Files) -> _ReloadingContext:
+        stamp = files.stamp()
+        context = cls(ssl.PROTOCOL_TLS_SERVER if files.is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context._pem = files.load_into(context)
+        context._files, context._stamp = files, stamp
+        return context
+
+    def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
+        self._protocols = tuple(alpn_protocols)
+        super().set_alpn_protocols(self._protocols)
+        if self._newest is not None:
+            self._newest.set_alpn_protocols(self._protocols)
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """Begin a connection. Event loops call this."""
+        self._renew()
+        begin = super().wrap_bio if self._newest is None else self._newest.wrap_bio
+        return begin(*arguments, **options)
+
+    def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        self._renew()
+        begin = super().wrap_socket if self._newest is None else self._newest.wrap_socket
+        return begin(*arguments, **options)
+
+    def current_pem(self) -> tuple[bytes, bytes]:
+        self._renew()
+        return self._pem
+
+    def _renew(self) -> None:
+        """Read the files if they have changed."""
+        try:
+            stamp = self._files.stamp()
+            if stamp == self._stamp:
+                return
+            self._stamp = stamp
+            fresh = ssl.SSLContext(self.protocol)
+            self._pem = self._files.load_into(fresh)
+            fresh.set_alpn_protocols(self._protocols)
+            self._newest = fresh
+            path = self._files.certificate or self._files.authorities
+            logger.info("the certificate in %s is new, and used from now on", path)
+        except (OSError, ValueError) as error:
+            logger.warning("the previous certificate remains in use: %s", error)
+
+
+def _load_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
+    _check_readable(certificate, key)
+    try:
+        # With an empty password, since otherwise OpenSSL would ask for one on the terminal.
+        context.load_cert_chain(certificate, key, password="")
+    except ssl.SSLError as error:
+        if error.reason == _MISMATCH:
+            raise ValueError(f"{key}: the key is not that of the certificate in {certificate}") from error
+        text = f"{certificate} and {key} are not a certificate and its key in PEM, without a password"
+        raise ValueError(text) from error
+
+
+def _load_authorities(context: ssl.SSLContext, path: str) -> None:
+    _check_readable(path)
+    try:
+        context.load_verify_locations(path)
+    except ssl.SSLError as error:
+        raise ValueError(f"{path} has no certificates in PEM") from error
+
+
+def _read(path: str) -> bytes:
+    return Path(path).read_bytes() if path else b""
+
+
+def _check_readable(*paths: str) -> None:
+    """Raise an OSError that names the file, which OpenSSL's error does not."""
+    for path in paths:
+        with open(path, "rb"):
+            pass

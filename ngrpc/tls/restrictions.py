@@ -1,0 +1,114 @@
+"""What a TLS connection must satisfy beyond a trusted certificate: versions, cipher suites, names, a CRL.
+
+Python has no callback for verifying certificates. So names and revocation are checked as the last step of
+`do_handshake`, before any data is read.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import ssl
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from ngrpc.tls.revocation import revoked_serials
+
+
+class Restrictions(NamedTuple):
+    """Each field restricts nothing by default. The last three apply to the certificate of the other side."""
+
+    min_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
+    max_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
+    ciphers: tuple[str, ...] = ()
+    """The cipher suites of TLS 1.2, by OpenSSL's names. Those of TLS 1.3 cannot be chosen."""
+    crl: str = ""
+    """The path of a certificate revocation list."""
+    common_names: tuple[str, ...] = ()
+    """The certificate must have one of these as its common name."""
+    hosts: tuple[str, ...] = ()
+    """The certificate must be valid for one of these host names or IP addresses."""
+
+    @property
+    def needs_certificate(self) -> bool:
+        return bool(self.crl or self.common_names or self.hosts)
+
+    def apply(self, context: ssl.SSLContext) -> None:
+        """Restrict the connections of `context`. Raises OSError and ValueError."""
+        context.minimum_version = max(context.minimum_version, self.min_version)
+        if self.max_version != UNRESTRICTED.max_version:
+            context.maximum_version = self.max_version
+        if self.ciphers:
+            try:
+                context.set_ciphers(":".join(self.ciphers))
+            except ssl.SSLError:
+                raise ValueError(f"OpenSSL has none of the cipher suites {', '.join(self.ciphers)}") from None
+        if self.needs_certificate:
+            revoked = revoked_serials(self.crl) if self.crl else frozenset()
+            _after_handshake(context, partial(self._fault, revoked))
+
+    def _fault(self, revoked: frozenset[int], connection: ssl.SSLObject | ssl.SSLSocket) -> str:
+        """Return why the certificate of the other side is refused; "" if it is not."""
+        certificate: Mapping[str, Any] | None = connection.getpeercert()
+        if not certificate:
+            return "there is none"
+        if revoked and any(serial in revoked for serial in _serials(connection)):
+            return "it is revoked"
+        names = [value for part in certificate["subject"] for key, value in part if key == "commonName"]
+        name = names[-1] if names else ""  # as in Go
+        if self.common_names and name not in self.common_names:
+            return f"its common name {name!r} is not allowed"
+        alternatives = certificate.get("subjectAltName", ())
+        if self.hosts and not any(_matches(host, *one) for host in self.hosts for one in alternatives):
+            return "it names none of the allowed hosts"
+        return ""
+
+
+UNRESTRICTED: Final = Restrictions()
+
+
+def _after_handshake(context: ssl.SSLContext, fault_of: Callable[[Any], str]) -> None:
+    """Let the handshakes of `context` fail if `fault_of(connection)` returns a reason."""
+
+    class Object(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            super().do_handshake()
+            if fault := fault_of(self):
+                with suppress(ssl.SSLError):
+                    self.unwrap()  # the other side already takes the connection for established
+                raise _refusal(fault)
+
+    class Socket(ssl.SSLSocket):
+        def do_handshake(self, block: bool = False) -> None:
+            super().do_handshake(block)
+            if fault := fault_of(self):
+                raise _refusal(fault)
+
+    context.sslobject_class, context.sslsocket_class = Object, Socket
+
+
+def _refusal(fault: str) -> ssl.SSLCertVerificationError:
+    error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {fault}")
+    error.reason, error.verify_message = "CERTIFICATE_VERIFY_FAILED", fault
+    return error
+
+
+def _serials(connection: Any) -> list[int]:
+    """Return the serial numbers of the certificates that the other side has presented."""
+    # The public method needs Python 3.13, and returns the certificates undecoded.
+    chain = connection._sslobj.get_unverified_chain() or ()
+    decoded = [connection.getpeercert(), *(certificate.get_info() for certificate in chain)]
+    return [int(certificate["serialNumber"], 16) for certificate in decoded]
+
+
+def _matches(host: str, kind: str, name: str) -> bool:
+    """Return whether a subject alternative name is valid for `host`."""
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        host = host.lower().removesuffix(".")
+        return kind == "DNS" and name.lower() in (host, f"*.{host.partition('.')[2]}")
+    with suppress(ValueError):
+        return kind == "IP Address" and ipaddress.ip_address(name.strip()) == address
+    return False
