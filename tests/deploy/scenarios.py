@@ -1,4 +1,4 @@
-"""Clusters whose members always start with the command lines in deploy/, or that of install.md.
+"""Clusters whose members always start with the command lines in deploy/, or that of installation.md.
 
 python -m tests.deploy.scenarios lifecycle|recovery|compose|single DIRECTORY
 """
@@ -309,8 +309,8 @@ async def compose(engine: Engine) -> None:
 
 
 def documented_run() -> argparse.Namespace:
-    """Return the arguments of the `docker run` in install.md."""
-    text = (ROOT / "docs/install.md").read_text().replace("\\\n", "")
+    """Return the arguments of the `docker run` in installation.md."""
+    text = (ROOT / "docs/reference/installation.md").read_text().replace("\\\n", "")
     (line,) = re.findall(r"\ndocker run (.*)", text)
     parser = argparse.ArgumentParser()
     parser.add_argument("-d", action="store_true")

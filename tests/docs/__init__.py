@@ -2,7 +2,8 @@
 
 Each page gets a fresh copy of the source tree, a virtual environment with only the runtime dependencies, and
 one shell. The README starts from there. Every other page also finds what the README leaves: the environment
-is active, and a cluster of three nodes runs. A page gets nothing from any other page.
+is active, and a cluster of three nodes runs. A page gets nothing from any other page, unless `SEQUELS` in
+pages.py says that it continues one.
 
 For authors of pages:
 

@@ -27,6 +27,9 @@ FULL_TRANSLATIONS = (
 )
 """These have the same steps as their English pages, so only those are run."""
 
+SEQUELS = {"docs/workflows/workers.md": "docs/transactions/kafka.md"}
+"""Each of these pages builds on the files and the data that another one leaves, so the two are run as one."""
+
 _BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 _FILE_NAME = re.compile(r"(?://|#) (\w+\.\w+)\n")
 _PIP_INSTALL = re.compile(r"(?:\S*python3? -m pip|\S*pip) install (.*)", re.DOTALL)
@@ -106,7 +109,10 @@ class Page(NamedTuple):
 def runnable_pages() -> list[Page]:
     """Return the pages that have something to run."""
     paths = sorted([*ROOT.glob("README*.md"), *(ROOT / "docs").rglob("*.md")])
-    pages = (Page.read(path.relative_to(ROOT).as_posix()) for path in paths)
+    texts = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in paths}
+    for sequel, first in SEQUELS.items():
+        texts[sequel] = texts.pop(first) + texts[sequel]
+    pages = (Page(path, text) for path, text in texts.items())
     return [page for page in pages if any(not isinstance(step, File) for step in page.steps())]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -11,14 +12,27 @@ from tests.support import ROOT
 from tests.support.releases import RELEASES
 
 DOCS = ROOT / "docs"
+REFERENCE = DOCS / "reference"
 
 
-def test_the_index_lists_every_page_once() -> None:
-    rows = re.findall(r"^\|.*", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
-    listed = re.findall(r"\]\((.+?)\)", "".join(rows))
-    pages = {path.relative_to(DOCS) for pattern in ("*.md", "*.json") for path in DOCS.rglob(pattern)}
-    for_users = {page.as_posix() for page in pages if page.name != "README.md"}
-    assert sorted(listed) == sorted(for_users)
+def linked_pages(index: Path) -> list[Path]:
+    """Return the pages of the manual to which an index links."""
+    targets = re.findall(r"\]\(([^)#]+)", index.read_text("utf-8"))
+    paths = [(index.parent / target).resolve() for target in targets]
+    return [path for path in paths if path.is_relative_to(DOCS)]
+
+
+def test_the_index_leads_to_every_guide_and_once_to_the_reference() -> None:
+    linked = linked_pages(DOCS / "README.md")
+    guides = {path for path in DOCS.rglob("*.md") if path.parent != REFERENCE} - {DOCS / "README.md"}
+    assert {path for path in linked if path.parent != REFERENCE} == guides
+    assert [path for path in linked if path.parent == REFERENCE] == [REFERENCE / "README.md"]
+
+
+def test_the_index_of_the_reference_lists_every_page_once() -> None:
+    index = REFERENCE / "README.md"
+    pages = {*REFERENCE.glob("*.md"), *REFERENCE.glob("*.json")} - {index}
+    assert sorted(path for path in linked_pages(index) if path.parent == REFERENCE) == sorted(pages)
 
 
 @pytest.mark.parametrize("name", ["workflow-api", "fault-testing", "failures"])
@@ -38,12 +52,14 @@ def test_the_error_messages_are_those_of_the_source() -> None:
 
 
 def test_releases_are_named_by_version() -> None:
-    """A commit's hash belongs only to the method of a measurement, and to the install guide."""
+    """A commit's hash belongs only to the method of a measurement, and to the table of releases."""
     pages = [ROOT / "CHANGELOG.md", *ROOT.glob("README*.md"), *DOCS.rglob("*.md"), *DOCS.rglob("*.json")]
     by_hash = re.compile(r"\b[Rr]eleases?\s+(?=\w*\d)[0-9a-f]{7,}\b")
     assert [page for page in pages if by_hash.search(page.read_text("utf-8"))] == []
 
 
-def test_the_install_guide_has_the_commit_of_every_release() -> None:
-    rows = re.findall(r"^\| ([\d.]+) \| `(\w+)` \|$", (DOCS / "install.md").read_text("utf-8"), re.MULTILINE)
+def test_the_changelog_has_the_commit_of_every_release() -> None:
+    rows = re.findall(
+        r"^\| ([\d.]+) \| `(\w+)` \|$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE
+    )
     assert rows == [(release.version, release.commit) for release in reversed(RELEASES)]

@@ -83,9 +83,9 @@ def test_the_page_on_workflows_quotes_its_examples() -> None:
         text for language, text in Page.read("docs/workflows/writing.md").blocks() if language == "python"
     ]
     assert programs[0] == EXAMPLES["examples/workflow/order.py"]
-    programs += [
-        text for language, text in Page.read("docs/workflows/workers.md").blocks() if language == "python"
-    ]
+    workers = Page.read("docs/workflows/workers.md")
+    files = {step.text for step in workers.steps() if isinstance(step, File)}
+    programs += [text for language, text in workers.blocks() if language == "python" and text not in files]
     assert all(map(quoted_examples, programs))
 
 

@@ -99,7 +99,7 @@ async def test_a_message_through_a_cursor_that_hides_its_connection(way: Way) ->
 
 
 def options_for_pgbouncer(way: Way) -> dict[str, Any]:
-    """Return what docs/transactions/databases.md asks for."""
+    """Return what docs/reference/database-support.md asks for."""
     if way.name != "asyncpg":
         return {}
     if way.layer == "alone":

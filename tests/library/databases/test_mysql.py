@@ -26,10 +26,10 @@ from tests.support.servers import Mysql
 
 pytestmark = pytest.mark.slow
 
+PAGE = (ROOT / "docs/reference/database-support.md").read_text()
 _, TABLE_GRANTS, XA_GRANTS, RECOVER, DECISIONS = (
     [line.removesuffix(";") for line in block.splitlines()]
-    for page in ("docs/transactions/databases.md", "docs/reference/database-support.md")
-    for block in re.findall(r"```sql\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    for block in re.findall(r"```sql\n(.*?)```", PAGE, re.DOTALL)
 )
 GIVE = "UPDATE account SET balance = balance + 30"
 

@@ -1,4 +1,4 @@
-"""`create_table` on each database, and the recipes and privileges of docs/transactions/databases.md."""
+"""`create_table` on each database, and the recipes and privileges that the manual gives."""
 
 from __future__ import annotations
 
@@ -27,11 +27,10 @@ site = sites.site
 CREATORS = (create_table, outbox.create_table, reservations.create_table)
 DATABASES = ("sqlite", "postgresql", "mariadb", "mysql")
 WITH_USERS = ("postgresql", "mysql")  # the MariaDB of the tests checks no privileges
-PAGE = Page.read("docs/transactions/databases.md")
-_, ALEMBIC_REVISION, ALEMBIC_ENV, DJANGO_MIGRATION = (
-    text for kind, text in PAGE.blocks() if kind == "python"
-)
-POSTGRES_GRANTS, MYSQL_GRANTS = (text.splitlines() for kind, text in PAGE.blocks() if kind == "sql")
+GUIDE = Page.read("docs/transactions/databases.md")
+REFERENCE = Page.read("docs/reference/database-support.md")
+ALEMBIC_REVISION, ALEMBIC_ENV, DJANGO_MIGRATION = (text for kind, text in GUIDE.blocks() if kind == "python")
+POSTGRES_GRANTS, MYSQL_GRANTS, *_ = (text.splitlines() for kind, text in REFERENCE.blocks() if kind == "sql")
 
 
 def on(*names):

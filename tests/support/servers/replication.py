@@ -124,7 +124,7 @@ class Pair:
         self.promote()
 
     def switch_over(self) -> None:
-        """Exchange the roles, in the order of steps that docs/transactions/databases.md gives."""
+        """Exchange the roles, in the order of steps that docs/reference/database-support.md gives."""
         raise NotImplementedError
 
     def _let_commits_finish(self) -> None:
