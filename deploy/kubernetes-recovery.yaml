@@ -1,7 +1,7 @@
 # An idle pod with the volume of a stopped member, in which to restore a backup or force a new cluster
 #
-# Apply it only while the StatefulSet is scaled to zero: see `quorumlog manual backup`. For another member,
-# replace quorumlog-0 everywhere.
+# Apply it only while the StatefulSet is scaled to zero: see `quorumlog manual deployment`. For another
+# member, replace quorumlog-0 everywhere.
 #
 # Afterwards delete only the pod. `kubectl delete -f` would also delete the recovered volume.
 

@@ -283,7 +283,7 @@ def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) ->
         if old.name == host.name and old != host:
             raise DirectoryError(
                 f"{old.name} has the address {old.address}. If it has moved, or another machine replaces it, "
-                f"use `--move {host}`: see `quorumlog manual deploy`"
+                f"use `--move {host}`: see `quorumlog manual deployment`"
             )
     hosts = list(dict.fromkeys([*present, *new]))
     _check_distinct(hosts)

@@ -385,7 +385,7 @@ def test_the_manual_has_each_section_and_each_section_its_state() -> None:
     for section in Section:
         assert section.heading in headings(section.page), section
     explained = {section.heading for section in Section}
-    overviews = {"Ask doctor", "What heals by itself", "Symptoms", "Error messages"}
+    overviews = {"Ask doctor", "Symptoms", "Error messages"}
     problems = headings("docs/operations/troubleshooting.md") - overviews
     assert problems - explained == {"A disk fails"}
     assert headings("docs/operations/members.md") - explained == {

@@ -1,4 +1,4 @@
-"""Types the commands of docs/operations/deploy.md as they are printed, on a workstation with eight hosts."""
+"""Types the manual's commands for a deployment as they are printed, on a workstation with eight hosts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ ADDRESSES = [f"10.0.0.{number}" for number in (*range(1, 8), 9)]
 
 def commands(page: str, heading: str) -> list[str]:
     """Return the commands of a section. Each line is one simple command, so that counting them is honest."""
-    text = Page.read(f"docs/operations/{page}.md").text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    _, level, rest = re.split(rf"\n(##+) {heading}\n", Page.read(f"docs/{page}.md").text)
+    text = re.split(rf"\n#{{2,{len(level)}}} ", rest)[0]
     blocks = Page(page, text).blocks()
     lines = [line.partition("  #")[0].strip() for _, block in blocks for line in block.splitlines()]
     assert lines and all(re.fullmatch(r"[\w ./:=@-]+", line) for line in lines), lines
@@ -86,7 +87,7 @@ class Workstation:
 
 
 def set_up(you: Workstation, hosts: Hosts) -> None:
-    lines = commands("deploy", "On three machines")
+    lines = commands("operations/deploy", "On three machines")
     assert len(lines) <= COMMANDS_MAX
     assert "OK\n" in you.follow(lines)
 
@@ -109,7 +110,7 @@ def check_the_archive(you: Workstation) -> None:
 
 
 def add_an_application(you: Workstation) -> None:
-    you.follow(commands("security", "Users and roles"))
+    you.follow(commands("operations/security", "Users and roles"))
     you.type("quorumlog put config/colour blue")
     as_app = (
         "(unset QUORUMLOG_USER; cp -r quorumlog-config/clients/app 'a b' && source 'a b/env' && cd / && {})"
@@ -120,7 +121,7 @@ def add_an_application(you: Workstation) -> None:
 
 
 def add_hosts(you: Workstation, engine: Engine) -> None:
-    you.follow(commands("deploy", "Add a host"))
+    you.follow(commands("reference/deployment", "Add a host"))
     engine.publish([("10.0.0.5", "db5.example")])
     you.follow(
         ["quorumlog configure db5.example", "quorumlog-config/hosts/db5.example/install.sh root@10.0.0.5"]
@@ -142,7 +143,7 @@ def open_the_metrics_port_later(you: Workstation, hosts: Hosts) -> None:
     you.type(f"{folder}/install.sh --replace-settings root@{address}")
     you.wait_until_serving(address)
     before = hosts.path(address, "/etc/quorumlog.toml").read_text()
-    assert "> listen-metrics-urls" in you.follow(commands("deploy", "Open the metrics port"))
+    assert "> listen-metrics-urls" in you.follow(commands("reference/deployment", "Open the metrics port"))
     assert hosts.path(address, "/etc/quorumlog.toml.~2~").read_text() == before
     you.wait_until_serving(address)
     scrape(you)
@@ -150,7 +151,7 @@ def open_the_metrics_port_later(you: Workstation, hosts: Hosts) -> None:
 
 def use_one_name(you: Workstation, engine: Engine) -> None:
     engine.publish([(ADDRESSES[0], "db.example")])
-    you.follow(commands("deploy", "Use a load balancer"))
+    you.follow(commands("reference/deployment", "Use a load balancer"))
     you.wait_until_serving("db.example")
 
 
@@ -158,14 +159,16 @@ def change_addresses(you: Workstation, hosts: Hosts) -> None:
     moved, lost = you.member_id("n3"), you.member_id("n2")
     hosts.switch_off("10.0.0.3")
     hosts.move_disk("10.0.0.3", "10.0.0.6")
-    you.follow(commands("deploy", "Move a host"))
+    you.follow(commands("reference/deployment", "Move a host"))
     you.wait_until_serving("10.0.0.6")
 
     hosts.switch_off("10.0.0.2")
     you.wait_until_serving("10.0.0.1")  # n2 may have been the leader
-    you.follow(commands("deploy", "Replace a lost host"))
+    you.follow(commands("reference/deployment", "Replace a lost host"))
     you.wait_until_serving("10.0.0.7")
-    assert "n3=https://10.0.0.6:2380" in you.follow(commands("deploy", "Update the other hosts"))
+    assert "n3=https://10.0.0.6:2380" in you.follow(
+        commands("reference/deployment", "Update the other hosts")
+    )
     you.wait_until_serving("10.0.0.1")
     you.type("quorumlog doctor")
     assert you.member_id("n3") == moved and you.member_id("n2") != lost
@@ -177,7 +180,7 @@ def renew(you: Workstation, hosts: Hosts) -> None:
     settings.write_text(edited := f'{settings.read_text()}log-level = "info"\n')
     before = you.certificate_at(address)
 
-    output = you.follow(commands("deploy", "Renew the certificates"))
+    output = you.follow(commands("operations/deploy", "Renew the certificates"))
     assert "replaced /etc/quorumlog/member.crt" in output and "kept /etc/quorumlog.toml" in output
     assert "replaced /etc/quorumlog-archive/client.crt" in output
     assert "db5.example" in hosts.path("10.0.0.9", "/etc/quorumlog-archive.env").read_text()

@@ -21,6 +21,8 @@ _LINK = re.compile(r"\]\(([^)\s#]*)(?:#([^)\s]*))?\)")
 _CITED = re.compile(r"\b(?:docs|design|tests)/[\w/-]+\.md\b")
 # Keys of the store begin with quorumlog/tx/.
 _PATH = re.compile(r"(?!quorumlog/tx/)[\w.-]+(?:/[\w.-]+)+/?|[\w.-]+/")
+# Addresses, such as 10.0.0.1, and the versions of other programs, such as jetcd 0.8.6, do not match.
+_RELEASE = re.compile(r"(?<![\d.])0\.\d+\.0(?!\.?\d)|\b(?:[Rr]elease|quorumlog) 0\.\d+")
 
 
 @cache
@@ -76,6 +78,13 @@ def test_every_page_that_is_cited_exists() -> None:
     cited = {(source.path, page) for source in sources for page in _CITED.findall(source.text)}
     assert len(cited) > 30
     assert not [pair for pair in cited if not (ROOT / pair[1]).exists()]
+
+
+def test_only_two_pages_name_a_release() -> None:
+    """The manual describes the present. Benchmarks says which release was measured."""
+    pages = [source for source in PAGES if source.path.startswith("docs/")]
+    naming = {source.path for source in pages if _RELEASE.search(source.text)}
+    assert naming - {"docs/benchmarks.md"} == {"docs/reference/upgrading.md"}
 
 
 def test_every_path_exists() -> None:

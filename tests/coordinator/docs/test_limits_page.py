@@ -6,7 +6,7 @@ import re
 
 from coordinator import coordinator, payloads, runtime, schedules
 from coordinator.api import bodies, dtm, dtm_admin, server
-from coordinator.participants import client
+from coordinator.participants import channels, client
 from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
@@ -33,6 +33,7 @@ LIMITS = [
     [bodies.HEADERS_MAX, headers.HEADERS_BYTES_MAX],
     [limits.TAGS_MAX, limits.TAG_CHARACTERS_MAX],
     [client.ANSWER_BYTES_MAX],
+    [channels.RESPONSE_BYTES_MAX],
     [client.RESULT_BYTES_MAX],
     [payloads.RESULTS_BYTES_MAX],
     [records.ATTEMPTS_KEPT_FIRST, records.ATTEMPTS_KEPT_LAST],
