@@ -1,4 +1,4 @@
-"""Describes a bug that a simulation plants in the real code. planted_bugs/catalog.py lists them."""
+"""Describes a bug that a simulation plants in the real code. tests/raft_simulator/planted_bugs has them."""
 
 from __future__ import annotations
 

@@ -24,11 +24,11 @@ from raft.core.reads import ReadRounds, Waiter
 from raft.core.types import Membership, NodeId, Term
 from raft.runtime.node import Node
 from raft.testing.planted_bug import PlantedBug
-from raft.testing.planted_bugs.catalog import PLANTED_BUGS
 from tests.explorer.mutants import mutant
 from tests.explorer.planted_ack_bugs import ACK_BUGS
 from tests.explorer.planted_offer_bugs import OFFER_BUGS, OPEN_OFFER_BUGS
 from tests.explorer.planted_recovery_bugs import RECOVERY_BUGS
+from tests.raft_simulator.planted_bugs.catalog import PLANTED_BUGS
 
 
 class KeepsDeposedGoal(Raft):

@@ -1,1 +1,3 @@
-"""Simulations of hosts that start empty, rejoin or are copied. They build on raft/testing."""
+"""What only contributors need of Raft's simulator (raft/testing): the full command line, coverage counters,
+the shrinking of failures and the planted bugs. `hosts` simulates hosts that start empty, rejoin or are
+copied."""

@@ -166,16 +166,3 @@ class AnswerChecker:
     def _violation(rule: str, operation: Operation, detail: str) -> Violation:
         what = f"write {operation.number}" if operation.write is not None else f"read {operation.number}"
         return Violation(rule, f"{what} of key {operation.key}, begun at {operation.invoked_at}: {detail}")
-
-
-RULES = (
-    "acknowledged_write_is_committed",
-    "answers_follow_the_log",
-    "failed_write_has_no_effect",
-    "no_phantom_writes",
-    "reads_are_linearizable",
-    "real_time_order",
-    "state_follows_the_log",
-    "writes_happen_once",
-)
-"""Every rule that AnswerChecker knows."""

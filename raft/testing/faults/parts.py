@@ -1,5 +1,5 @@
 """The parts of a seed's profile, each of which can be switched off: to shrink a failing run
-(runs/minimise.py), or to see whether a part matters (`--without`).
+(tests/raft_simulator/minimise.py), or to see whether a part matters (`--without`).
 
 Without a part the rest is drawn as before. The run still differs, because the nodes react to different
 events. So a smaller run that fails can only be found by trying.

@@ -63,11 +63,6 @@ def encode_write(write: Write, padding: bytes = b"") -> bytes:
     return _WRITE.pack(*write) + padding
 
 
-def encode_payload(origin: Origin, write: Write, padding: bytes) -> bytes:
-    """Return the data of a command entry: header, write and meaningless padding."""
-    return ORIGIN.pack(*origin) + encode_write(write, padding)
-
-
 def decode_payload(data: bytes) -> tuple[Origin, Write]:
     return Origin(*ORIGIN.unpack_from(data)), decode_write(data, ORIGIN.size)
 

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Sequence
 
 from raft.core.membership_codec import encode_membership
 from raft.core.ready import StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership
+from raft.testing.checkers import invariants
 from raft.testing.checkers.cluster import Cluster
+
+INVARIANTS = [
+    function
+    for name, function in inspect.getmembers(invariants, inspect.isfunction)
+    if function.__module__ == invariants.__name__ and not name.startswith("_")
+]
 
 INITIAL = Membership(frozenset({1, 2, 3}))
 JOINT = Membership(

@@ -1,4 +1,4 @@
-"""`python -m raft.testing`: what it prints, its exit status, and commands that repeat a failure."""
+"""`python -m tests.raft_simulator`: what it prints, its exit status, and commands that repeat a failure."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import re
 
 import pytest
 
-from raft.testing.__main__ import main
-from raft.testing.planted_bugs.catalog import PLANTED_BUGS
-from raft.testing.runs.case import Case
-from raft.testing.runs.counters import REACHED
-from raft.testing.runs.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
+from raft.testing.__main__ import main as installed_main
 from raft.testing.simulator import Result, Simulation, run_seed
+from tests.raft_simulator.__main__ import main
+from tests.raft_simulator.case import Case
+from tests.raft_simulator.counters import REACHED
+from tests.raft_simulator.planted_bugs.catalog import PLANTED_BUGS
+from tests.raft_simulator.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
 from tests.support.seeds import SEEDS_MAX, first_violation
 
 
@@ -47,7 +48,7 @@ def test_failures_end_with_status_1_and_a_line_that_reproduces_each(
     assert main(["--seeds", "0:12", "--minimise", "0", *arguments]) == 1
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("REPRODUCE: ")]
     assert len(lines) > 1
-    found = re.match(r"REPRODUCE: python -m raft.testing (--seed .*?)  # (.*)", lines[0])
+    found = re.match(r"REPRODUCE: python -m tests.raft_simulator (--seed .*?)  # (.*)", lines[0])
     assert found is not None
     assert main([*found[1].split(), "--jobs", "1", "--minimise", "0"]) == 1
     assert lines[0] in capsys.readouterr().out
@@ -92,7 +93,7 @@ def test_the_command_of_a_smaller_run_repeats_it(capsys: pytest.CaptureFixture[s
     command = ["--seed", str(seed), "--steps", "3000", "--plant", "reply-before-sync", "--jobs", "1"]
     assert main([*command, "--minimise", "1"]) == 1
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("MINIMISED: ")]
-    arguments, detail = line.removeprefix("MINIMISED: python -m raft.testing ").split("  # ")
+    arguments, detail = line.removeprefix("MINIMISED: python -m tests.raft_simulator ").split("  # ")
     assert main([*arguments.split(), "--jobs", "1", "--minimise", "0"]) == 1
     assert detail in capsys.readouterr().out
 
@@ -111,16 +112,20 @@ def test_counters_that_many_seeds_never_reach_are_reported() -> None:
     result.counts.update(counts)
     summary.add([result] * (COVERAGE_SEEDS_MIN - 1))
     assert never_reached(summary) == ["leaders_deposed"]
-    assert missing_coverage(summary) == ""
+    assert missing_coverage(summary) is None
     summary.add([result])
     assert missing_coverage(summary) == "NEVER REACHED in 200 seeds: leaders_deposed"
     assert summary.reached_by["ticks"] == 200
 
 
-def test_the_flag_for_complete_nodes_is_accepted_and_changes_nothing(
-    capsys: pytest.CaptureFixture[str],
+def test_the_installed_command_runs_seeds(capsys: pytest.CaptureFixture[str]) -> None:
+    assert installed_main(["--seeds", "0:2", "--steps", "50"]) == 0
+    assert capsys.readouterr().out == "2 seeds: no violation\n"
+
+
+def test_the_installed_command_fails_with_a_seed(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for flags in ([], ["--runtime"]):
-        assert main([*flags, "--seed", "2", "--steps", "50", "--jobs", "1", "--each"]) == 0
-    without, given = capsys.readouterr().out.splitlines()
-    assert without == given
+    monkeypatch.setattr("raft.testing.__main__.run_seed", lambda seed, steps: Result(seed, "liveness", "why"))
+    assert installed_main(["--seed", "7"]) == 1
+    assert capsys.readouterr().out.splitlines() == ["seed 7: liveness: why", "1 seeds: 1 FAILED"]

@@ -14,9 +14,10 @@ from raft.core.messages import AppendEntriesReply, MemberAcks, RequestVoteReply
 from raft.core.ready import MembershipView, StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, SnapshotMeta
 from raft.testing.checkers.cluster import Cluster
-from raft.testing.checkers.invariants import INVARIANTS, Violation
+from raft.testing.checkers.invariants import Violation
 from tests.raft.testing.histories import (
     INITIAL,
+    INVARIANTS,
     JOINT,
     LEFT,
     ask,

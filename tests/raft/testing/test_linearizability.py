@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from raft.common.origin import ORIGIN
 from raft.core.types import Entry
 from raft.testing.checkers.invariants import Violation
 from raft.testing.checkers.linearizability import AnswerChecker, Operation, Outcome
-from raft.testing.nodes.state_machine import Origin, Write, WriteKind, WriteResult, encode_payload
+from raft.testing.nodes.state_machine import Origin, Write, WriteKind, WriteResult, encode_write
+
+
+def encode_payload(origin: Origin, write: Write, padding: bytes) -> bytes:
+    return ORIGIN.pack(*origin) + encode_write(write, padding)
 
 
 class History:

@@ -6,9 +6,9 @@ import math
 from dataclasses import replace
 
 from raft.testing.faults.parts import PARTS, parts_of
-from raft.testing.runs.case import Case
-from raft.testing.runs.minimise import minimise
 from raft.testing.simulator import ACTIONS_PER_STEP, Simulation
+from tests.raft_simulator.case import Case
+from tests.raft_simulator.minimise import minimise
 
 FAILS = Case(0, steps=3000, bug="reply-before-sync")
 

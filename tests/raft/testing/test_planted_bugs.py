@@ -19,19 +19,18 @@ from random import Random
 import pytest
 
 from raft.testing import planted_bugs
-from raft.testing.checkers.invariants import INVARIANTS
-from raft.testing.checkers.linearizability import RULES
 from raft.testing.planted_bug import NO_BUG, PlantedBug
-from raft.testing.planted_bugs.catalog import PLANTED_BUGS
-from raft.testing.planted_bugs.elections_and_reads import (
+from raft.testing.simulator import STEPS, Result, Simulation
+from raft.testing.world.clock import TICK
+from tests.explorer.planted_offer_bugs import OFFER_BUGS
+from tests.raft.testing.histories import INVARIANTS
+from tests.raft_simulator.case import Case
+from tests.raft_simulator.planted_bugs.catalog import PLANTED_BUGS
+from tests.raft_simulator.planted_bugs.elections_and_reads import (
     a_disk_hangs,
     leaders_change_often,
     somebody_stays_deaf,
 )
-from raft.testing.runs.case import Case
-from raft.testing.simulator import STEPS, Result, Simulation
-from raft.testing.world.clock import TICK
-from tests.explorer.planted_offer_bugs import OFFER_BUGS
 from tests.support.seeds import first_violation
 
 FOUND_DIRECTLY_ONLY = {
@@ -123,7 +122,7 @@ def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
 
 
 def test_every_invariant_that_a_bug_ignores_exists() -> None:
-    known = {invariant.__name__ for invariant in INVARIANTS} | set(RULES)
+    known = {invariant.__name__ for invariant in INVARIANTS} | {"state_follows_the_log"}
     assert all(bug.direct <= known for bug in PLANTED_BUGS.values())
     direct = {name for name, bug in PLANTED_BUGS.items() if bug.direct}
     assert direct >= FOUND_DIRECTLY_ONLY

@@ -15,8 +15,8 @@ from raft.core.errors import InvariantViolation
 from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.testing.planted_bug import PlantedBug
-from raft.testing.runs.counters import REACHED, add_counts
 from raft.testing.simulator import Result, Simulation, run_seed
+from tests.raft_simulator.counters import REACHED, add_counts
 from tests.support.seeds import first_violation, run_until_counted, safe_runs
 
 

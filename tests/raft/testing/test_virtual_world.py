@@ -10,10 +10,10 @@ import pytest
 from raft.core.messages import Heartbeat, Message, Propose
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.faults.profile import NetworkFaults
-from raft.testing.runs.counters import new_counts
 from raft.testing.world.clock import VirtualClock
 from raft.testing.world.disk import PowerCut, PowerCutDisk
 from raft.testing.world.network import VirtualNetwork
+from tests.raft_simulator.counters import new_counts
 
 
 def test_clock_runs_actions_by_time_then_by_order_of_asking() -> None:

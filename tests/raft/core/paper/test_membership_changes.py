@@ -15,7 +15,6 @@ from raft.core.messages import AppendEntries, Heartbeat, RequestVote, RequestVot
 from raft.core.ready import Role
 from raft.core.types import Entry, EntryKind, Membership, MembershipChange
 from raft.testing.planted_bug import PlantedBug
-from raft.testing.planted_bugs.membership import ChangesOneServerAtOnce
 from tests.raft.core.helpers.group import (
     LEAVE,
     Group,
@@ -28,6 +27,7 @@ from tests.raft.core.helpers.group import (
 )
 from tests.raft.core.helpers.node import ELECTION_TICKS, Node, voters
 from tests.raft.core.helpers.one_node import accept, asks_vote, heartbeat, leader_in, member, of_kind, the
+from tests.raft_simulator.planted_bugs.membership import ChangesOneServerAtOnce
 
 
 def refusal_of(node: Node, change: MembershipChange) -> ChangeRefusal:

@@ -8,9 +8,9 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from raft.testing.runs.case import Case
-from raft.testing.runs.counters import GROUPS, REACHED, add_counts, new_counts
 from raft.testing.simulator import Result
+from tests.raft_simulator.case import Case
+from tests.raft_simulator.counters import GROUPS, REACHED, add_counts, new_counts
 
 CHUNK_SEEDS = 10
 """Seeds that a worker process gets at a time: enough to make the overhead small, few enough for steady
@@ -73,11 +73,11 @@ def never_reached(summary: Summary) -> list[str]:
     return [name for name in REACHED if not summary.counts[name]]
 
 
-def missing_coverage(summary: Summary) -> str:
-    """Return a sentence on the counters that many seeds have never reached, or ""."""
+def missing_coverage(summary: Summary) -> str | None:
+    """Return a sentence on the counters that many seeds have never reached, if any."""
     missing = never_reached(summary)
     if not missing or summary.seeds < COVERAGE_SEEDS_MIN:
-        return ""
+        return None
     return f"NEVER REACHED in {summary.seeds} seeds: {', '.join(missing)}"
 
 

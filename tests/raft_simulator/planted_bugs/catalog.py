@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from raft.testing.faults.profile import grows_from_one
 from raft.testing.planted_bug import PlantedBug
-from raft.testing.planted_bugs import ack_policy as acks
-from raft.testing.planted_bugs import elections_and_reads as elections
-from raft.testing.planted_bugs import joint_consensus as joint
-from raft.testing.planted_bugs import log_and_snapshots as log
-from raft.testing.planted_bugs import lost_data, membership, proposals
+from tests.raft_simulator.planted_bugs import ack_policy as acks
+from tests.raft_simulator.planted_bugs import elections_and_reads as elections
+from tests.raft_simulator.planted_bugs import joint_consensus as joint
+from tests.raft_simulator.planted_bugs import log_and_snapshots as log
+from tests.raft_simulator.planted_bugs import lost_data, membership, proposals
 
 PLANTED_BUGS = {
     bug.name: bug

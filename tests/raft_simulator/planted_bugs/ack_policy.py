@@ -19,8 +19,8 @@ from raft.semisync.verdict import Verdict
 from raft.semisync.waits import AckWaits
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
-from raft.testing.planted_bugs.lost_data import disks_lose_much
-from raft.testing.planted_bugs.membership import members_change_often
+from tests.raft_simulator.planted_bugs.lost_data import disks_lose_much
+from tests.raft_simulator.planted_bugs.membership import members_change_often
 
 
 class _OtherWatch(AckTracker):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from raft.testing.planted_bugs.catalog import PLANTED_BUGS
 from raft.testing.simulator import STEPS, Result, Simulation
 from raft.testing.world.interface import Trace
+from tests.raft_simulator.planted_bugs.catalog import PLANTED_BUGS
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raft.testing.faults.parts import parts_of
-from raft.testing.runs.case import Case
 from raft.testing.simulator import ACTIONS_PER_STEP, Result
+from tests.raft_simulator.case import Case
 
 RUNS_MAX = 60
 """Limit of runs for one failing seed."""
