@@ -1,4 +1,4 @@
-"""The configuration that a membership change leads to: pure functions, compared with a model in the tests.
+"""Computes the configuration that a membership change leads to. Pure functions.
 
     simple C --enter--> joint (C', C) --leave--> simple C'         if the voters change
     simple C --enter--> simple C'                                  if they do not

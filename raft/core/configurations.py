@@ -1,4 +1,5 @@
-"""Which configuration is in force at which index: from its append on, committed or not.
+"""Tracks which configuration is in force at each index. One takes effect when it is appended, committed or
+not.
 
     base ---- entry ---- entry ---- entry
               ^committed            ^newest: decides votes, commits, reads and the quorum check
@@ -31,6 +32,8 @@ class Configurations:
 
     Invariant: `committed` is the last one at or before the commit index given to `commit_to`. Earlier ones
     are dropped as soon as the log drops their entries.
+
+    `initial` is in force at index 0. `known` comes from a StoredLog that begins at `first_index`.
     """
 
     __slots__ = ("_committed_position", "_history", "committed", "newest")
@@ -47,7 +50,6 @@ class Configurations:
         first_index: LogIndex,
         commit_index: LogIndex,
     ) -> None:
-        """`initial` is in force at index 0. `known` comes from a StoredLog that begins at `first_index`."""
         self._history = [Configuration(*pair) for pair in known]
         if not self._history or self._history[0].index >= first_index:
             self._history.insert(0, Configuration(0, initial))

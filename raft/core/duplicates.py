@@ -1,4 +1,4 @@
-"""Recognizes a forwarded request that a leader has seen before in its term.
+"""Detects duplicates of forwarded requests within a leader's term.
 
 A gRPC stream duplicates nothing, but another network may, or somebody may replay it (fault matrix M6).
 Commands that were appended twice would be applied twice.

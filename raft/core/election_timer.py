@@ -23,6 +23,8 @@ from raft.core.ready import Role
 
 
 class ElectionTimer:
+    """A randomized election timeout, counted in ticks."""
+
     __slots__ = (
         "_config",
         "_deadline_ticks",
@@ -51,7 +53,7 @@ class ElectionTimer:
         return self._suspicion_left_ticks > 0
 
     @property
-    def is_over(self) -> bool:
+    def has_expired(self) -> bool:
         timeout = self._config.election_timeout_ticks
         later_ticks = (timeout // 2 if self.suspects_leader else timeout) if self.yields else 0
         return self.elapsed_ticks >= self._deadline_ticks + later_ticks and not self._postponed_ticks

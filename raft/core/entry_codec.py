@@ -1,12 +1,12 @@
-"""Entries as bytes, in the log's records and in messages between members.
+"""Encodes log entries, for the log's records and for messages between members.
 
 A block is a sequence of entries, each with a header (index u64, term u64, kind u8, length u32, little-endian)
 and its data. There is no count: a block ends where its bytes end, so entries are encoded once and blocks can
 be joined. The record or message around a block has its length and a checksum.
 
-Both directions make the same checks, since errors in memory must not reach a disk, nor errors on a disk
-memory: indexes have no gap, terms do not fall, kinds are known, and lengths are within their limits. All
-faults are ValueError: the caller knows whose they are.
+Encoding and decoding make the same checks, so that corruption spreads neither to a disk nor from it: indexes
+have no gap, terms do not fall, kinds are known, and lengths are within their limits. Every fault raises
+ValueError, since only the caller knows where the bytes came from.
 """
 
 from __future__ import annotations

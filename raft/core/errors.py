@@ -261,4 +261,5 @@ class StorageError(RaftError):
 
 
 class InvariantViolation(AssertionError):
-    """This program has a bug. It is never caught: a dead node is better than a wrong answer."""
+    """An internal invariant is broken, which is a bug. Never caught: a dead node is better than a wrong
+    answer."""

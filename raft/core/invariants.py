@@ -2,7 +2,7 @@
 
 The state of a member is a handful of numbers, and nearly every way to lose data breaks an order among them:
 an entry applied that is not committed, one committed that is not in the log, a term that falls, a second
-vote. Comparing them takes a microsecond. A violation is a bug in this program, and stops the node: a dead
+vote. Comparing them is cheap. A violation is a bug in this program, and stops the node: a dead
 member is better than a wrong result.
 """
 

@@ -25,10 +25,12 @@ if TYPE_CHECKING:
 PROBES_PER_TIMEOUT: Final = 4
 """Probes in each election timeout while a transfer is likely. One loss must not make a link look cut."""
 IDLE_PROBES_PER_TIMEOUT: Final = 2
-"""The same at other times: the fewest with which a report never runs empty."""
+"""Probes in each election timeout at other times: the fewest with which no answer expires."""
 
 
 class Links:
+    """Probes the other members at a voter, and collects the voters' reports at the leader."""
+
     __slots__ = ("_answer_left_ticks", "_core", "_reports", "are_wanted")
 
     def __init__(self, core: Raft) -> None:
@@ -62,7 +64,9 @@ class Links:
         if leadership is None or not (self.are_wanted or self._has_many_voters(leadership)):
             self._reports.clear()
             return
-        self._reports = {one: said for one, said in self._reports.items() if leadership.is_responsive(one)}
+        self._reports = {
+            one: reached for one, reached in self._reports.items() if leadership.is_responsive(one)
+        }
         heard = leadership.heard()
         is_likely = self.are_wanted or core.placement.may_yield_to(heard & leadership.membership.voters)
         probes = PROBES_PER_TIMEOUT if is_likely else IDLE_PROBES_PER_TIMEOUT

@@ -1,4 +1,4 @@
-"""Memberships as bytes: the data of MEMBERSHIP entries, also of those kept after the log dropped them.
+"""Encodes a Membership: the data of a MEMBERSHIP entry, which is also kept after the entry is compacted.
 
     version u8 | flags u8 | six counts u16: voters, learners, outgoing, learners next, removed, details
     ids u64 each, in this order; then of each member with details: id u64, length u32, bytes

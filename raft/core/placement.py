@@ -102,7 +102,7 @@ def priority_of(labels: Labels) -> int | None:
 
 
 class Speed:
-    """Whether one member is much slower than a majority."""
+    """Detects whether this member is much slower than a majority."""
 
     __slots__ = ("_config", "_slow_ticks", "delay_ms", "quorum_delay_ms")
 

@@ -1,4 +1,4 @@
-"""What one member knows, copied for people, metrics and tests."""
+"""Point-in-time copies of the core's state, for monitoring and tests."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ class PeerStatus:
     next_index: LogIndex
     is_active: bool
     is_recovering: bool = False
-    """It lost durable data: it has no vote, and its acknowledgements do not count."""
+    """Whether it lost durable data: then it has no vote, and its acknowledgements do not count."""
     applied_index: LogIndex = 0
     """As last reported; 0 if it was not asked."""
     is_heard: bool = False
-    """It answered within the last one to two election timeouts."""
+    """Whether it answered within the last one to two election timeouts."""
     heard_ago_ticks: int | None = None
     """Ticks since its last answer; None if there was none in this term."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What `Raft.status` returns."""
+    """The state of one member, as `Raft.status` returns it."""
 
     node_id: NodeId
     role: Role
@@ -49,4 +49,4 @@ class Status:
     transfer_target: NodeId
     """Who is to take over leadership; NO_NODE if no transfer is under way."""
     is_recovering: bool = False
-    """It lost durable data, and has not got all of it back."""
+    """Whether this member lost durable data, and has not recovered all of it."""

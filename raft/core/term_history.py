@@ -1,4 +1,4 @@
-"""The terms that a log went through. They tell two histories apart even after their logs were compacted.
+"""The history of a log's terms, which detects divergent logs even after they were compacted.
 
 A leader begins its term with an entry that contains the id of its run. All entries of that term form one
 sequence, written by one process. So two logs are equal up to an index if the last term that began before it

@@ -232,26 +232,22 @@ class LogReader(Protocol):
     @property
     def first_index(self) -> LogIndex:
         """Index of the first entry kept; last_index + 1 if none is."""
-        ...
 
     @property
     def last_index(self) -> LogIndex:
         """Index of the last stable entry; first_index - 1 if none is."""
-        ...
 
     def term(self, index: LogIndex) -> Term:
         """Return the term of the entry at `index`, valid on [first_index - 1, last_index].
 
         Raises Compacted below, Unavailable above.
         """
-        ...
 
     def entries(self, low: LogIndex, high: LogIndex, bytes_max: int) -> Sequence[Entry]:
         """Return entries [low, high), cut to `bytes_max` (by `entry_bytes`) but at least one.
 
         Raises Compacted if low < first_index, Unavailable if high > last_index + 1.
         """
-        ...
 
 
 class StoredLog(LogReader, Protocol):
@@ -261,4 +257,3 @@ class StoredLog(LogReader, Protocol):
         """Return the configurations that the log knows, oldest first: the one at first_index - 1, if dropped
         entries or a snapshot contained one, and that of each MEMBERSHIP entry. This is called once, at the
         start."""
-        ...

@@ -1,4 +1,4 @@
-"""What a driver may read of the core: `RawNode.view` and `RawNode.acks`. Each value is always current."""
+"""The read-only views of the core that a driver gets as `RawNode.view` and `RawNode.acks`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Members that run a JsonMachine exchange votes and digests, and one that differs stops serving (ADR 0041).
 
 A StateReport is complete in itself, so any may be lost. Votes go to the leader at once, and the leader's
-vote and decisions go to all. Besides, each member reports to all others in every tick in which it has news,
-and once per election timeout. A member judges only its own state:
+vote and decisions go to all. Besides, each member reports to all others in every tick in which its report
+changes, and once per election timeout. A member judges only its own state:
 
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not, and is overruled--> diverged
@@ -40,10 +40,9 @@ from raft.json_machine.digest_rounds import DigestRounds
 from raft.json_machine.files import Rebuild
 from raft.json_machine.held_results import HeldResults
 from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.peer import Peer, vote_in
+from raft.json_machine.peer import Peer, VoterVersions, too_new, vote_in
 from raft.json_machine.replica import NEW_MEMBER, Replica
 from raft.json_machine.switch import Switch
-from raft.json_machine.voter_versions import VoterVersions, too_new
 from raft.json_machine.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
 from raft.runtime.components import Components
 from raft.runtime.state_check import StateCheck
@@ -52,7 +51,7 @@ from raft.runtime.worker import run_in
 logger = logging.getLogger(__name__)
 
 REPORT_LIFETIME_PERIODS: Final = 3
-"""A period is an election timeout."""
+"""For how many periods a peer's report stays valid. A period is an election timeout."""
 
 HANDOVER_PERIODS: Final = 10
 """The time between attempts to hand over. One that fails holds up writes for a period."""
@@ -81,7 +80,8 @@ FIX_NONDETERMINISM: Final = (
 
 
 class Comparison(StateCheck):
-    """All methods run on the event loop's thread."""
+    """Exchanges votes and digests with the other members, and takes this one out of service if its state
+    differs. All methods run on the event loop's thread."""
 
     is_active = True
 
@@ -124,16 +124,16 @@ class Comparison(StateCheck):
             replica.history = DigestHistory(disputers=self._voter_ids - {self._core.node_id})
         if not (replica.applied_index or snapshots.is_lost):
             replica.history = replica.history._replace(is_copy=False)
-        self._news: object = None
+        self._last_reported: object = None
         self._progress: object = None
         self._has_input = True
         self._counted_index: LogIndex = 0
         self._saved = self._synced = replica.vote.outcomes if replica.has_complete_vote else Outcomes()
         self._is_saving = self._is_sync_due = False
-        self._divergence = ""
+        self._divergence: str | None = None
         """Why the state has diverged, if it has in this process."""
         self._rebuild_ticks: int | None = None if self._is_new else 0
-        """From when on a lost state is asked for."""
+        """The tick from which a lost state may be requested; None if not yet."""
         self._backoff_periods = 0
         self.confirmed_index: LogIndex = 0
         """Up to this index, the outcomes in the state are decided. Callers learn of nothing later."""
@@ -144,7 +144,7 @@ class Comparison(StateCheck):
         self._reads.limit_to(0)
         snapshots.donors = self._donors
         proposals.command_version = self.version_of
-        snapshots.check_before_sending(self._objection)
+        snapshots.sender.veto = self._reason_not_to_send
         self._switch = Switch(components, is_founder=not (parts.log.last_index or snapshots.is_lost))
         proposals.before_feed = self._propose_switch
         if components.leader_acks is not None:
@@ -152,15 +152,15 @@ class Comparison(StateCheck):
         self._admit_proposals()
 
     @property
-    def problem(self) -> str:
+    def problem(self) -> str | None:
         if self.refusal is not None:
             return str(self.refusal())
         if self._replica.rebuild is not None:
             return f"waiting for another member's state: {self._replica.rebuild.reason}"
-        if self._snapshots.is_lost and self._replica.files.image_problem:
-            return f"waiting for another member's state: {self._replica.files.image_problem}"
+        if self._snapshots.is_lost and self._replica.files.image_error:
+            return f"waiting for another member's state: {self._replica.files.image_error}"
         # While the digests of a round are arriving, a dispute may be about to end.
-        dispute = self._dispute if self._dispute_ticks > self._period_ticks else ""
+        dispute = self._dispute if self._dispute_ticks > self._period_ticks else None
         return self._deadlock or dispute or self._replica.save_error
 
     def on_tick(self) -> None:
@@ -171,7 +171,7 @@ class Comparison(StateCheck):
         if is_periodic:
             self._forget_absent()
             self._results.forget_ended()
-            self._look_for_trust()
+            self._poll_trust_marker()
             for node_id, index in self._contradictions().items():
                 self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
             self._is_sync_due = self._synced != replica.vote.outcomes
@@ -191,9 +191,9 @@ class Comparison(StateCheck):
         self._update_refusal()
         connected = self._parts.transport.connected()
         state = (is_lost, self._needed_version, self._digests.last, replica.history)
-        news = (self._saved, self.confirmed_index, self._progress, state, connected)
-        if news != self._news or is_periodic or self._is_new:
-            self._news = news
+        current = (self._saved, self.confirmed_index, self._progress, state, connected)
+        if current != self._last_reported or is_periodic or self._is_new:
+            self._last_reported = current
             self._send(connected)
 
     def on_message(self, message: Message) -> None:
@@ -230,7 +230,7 @@ class Comparison(StateCheck):
 
     def on_restored(self, index: LogIndex) -> None:
         """Serve again, now that a snapshot has replaced the state."""
-        self._divergence, self._rebuild_ticks, self._has_input = "", 0, True
+        self._divergence, self._rebuild_ticks, self._has_input = None, 0, True
         self._saved_history, self._restored_ticks = self._replica.history, self._ticks
         self._digests.reset()
         self._digests.is_urgent = True
@@ -265,7 +265,7 @@ class Comparison(StateCheck):
         if replica.state_version == replica.version or self._is_voter:
             return replica.version
         membership = self._core.membership.committed
-        version = self._versions.of_majority(membership, needs_all=not self._has_met_others)
+        version = self._versions.of_majority(membership, needs_all=not self._is_past_startup)
         return None if version is None else max(version, replica.state_version)
 
     # Reports
@@ -304,7 +304,7 @@ class Comparison(StateCheck):
         self._versions.keep_only(self._parts.members.effective)
 
     @property
-    def _has_met_others(self) -> bool:
+    def _is_past_startup(self) -> bool:
         """Whether the members that run have had time to report since this one started."""
         return self._ticks > self._period_ticks
 
@@ -335,8 +335,8 @@ class Comparison(StateCheck):
         return {i for i, peer in self._voters().items() if peer.can_apply and i in connected}
 
     def _is_overruled_by(self, voters: Iterable[NodeId]) -> bool:
-        side = {node_id: self._peers[node_id].history for node_id in voters}
-        return overrules(side, self._core.node_id, self._core.membership.committed)
+        histories = {node_id: self._peers[node_id].history for node_id in voters}
+        return overrules(histories, self._core.node_id, self._core.membership.committed)
 
     # Votes
 
@@ -373,7 +373,7 @@ class Comparison(StateCheck):
             self._send(i for i, peer in self._peers.items() if peer.votes and (is_leader or i == core.leader))
 
     def _copy_votes(self, own: Vote, votes: dict[NodeId, Vote]) -> Vote:
-        if not self._has_met_others and len(votes) + 1 < len(self._voter_ids):
+        if not self._is_past_startup and len(votes) + 1 < len(self._voter_ids):
             return own
         applying = [votes[node_id].outcomes for node_id in self._applying_voters() & votes.keys()]
         return copy_unanimous(own, applying or [vote.outcomes for vote in votes.values()])
@@ -391,15 +391,15 @@ class Comparison(StateCheck):
         return {node_id: match.different_index for node_id, match in matches.items() if match.different_index}
 
     @property
-    def _deadlock(self) -> str:
-        """Describes a contradiction between votes that no decision settles. Empty if there is none."""
+    def _deadlock(self) -> str | None:
+        """A description of a contradiction between votes that no decision settles, if there is one."""
         for node_id, index in self._contradictions().items():
             if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
                 return (
                     f"the command at index {index} had another outcome at member {node_id:x}, and neither "
                     "has a majority. What to do: start the voters that are down, or remove them or one side"
                 )
-        return ""
+        return None
 
     def _break_deadlock(self) -> None:
         """Reconcile the votes of a majority with equal states, once the other voters have had their time."""
@@ -535,7 +535,7 @@ class Comparison(StateCheck):
             self._peers[i].report.is_trusted for i in self._equal & self._peers.keys()
         )
 
-    def _look_for_trust(self) -> None:
+    def _poll_trust_marker(self) -> None:
         def found(is_trusted: object, _: BaseException | None) -> None:
             self._is_trusted = bool(is_trusted)
 
@@ -543,10 +543,10 @@ class Comparison(StateCheck):
             self._parts.snapshot_worker.submit(self._replica.files.is_trusted, found)
 
     @property
-    def _dispute(self) -> str:
-        """Describes a difference in digests that no majority settles. Empty if there is none."""
+    def _dispute(self) -> str | None:
+        """A description of a difference in digests that no majority settles, if there is one."""
         if not self._replica.history.disputers:
-            return ""
+            return None
         members = ", ".join(f"{node_id:x}" for node_id in sorted(self._replica.history.disputers))
         return (
             f"this member's state differs from that of member {members}, and no majority of independent "
@@ -582,7 +582,7 @@ class Comparison(StateCheck):
 
     def _diverge(self, reason: str, *, needs_restart: bool) -> None:
         self._replica.discard(Rebuild(reason, self._replica.applied_index))
-        self._parts.snapshot_worker.submit(self._replica.set_aside, self._state_kept)
+        self._parts.snapshot_worker.submit(self._replica.back_up, self._on_backed_up)
         self._snapshots.installer.lose_state()
         if needs_restart:
             self._rebuild_ticks = None
@@ -597,7 +597,7 @@ class Comparison(StateCheck):
             )
         self._divergence = f"this member's state has diverged: {reason}. {advice}"
 
-    def _state_kept(self, _: object, error: BaseException | None) -> None:
+    def _on_backed_up(self, _: object, error: BaseException | None) -> None:
         if error is not None:
             self._failed(error)
 
@@ -621,7 +621,7 @@ class Comparison(StateCheck):
             return partial(UpgradeRequired, f"{text} {own}. What to do: upgrade it")
         if self._divergence:
             return partial(StateDiverged, self._divergence)
-        if not replica.suspect_index or not self._has_met_others or self._snapshots.is_lost:
+        if not replica.suspect_index or not self._is_past_startup or self._snapshots.is_lost:
             return None
         if not (sound := self._sound_voters()):
             reason = self._deadlock or (
@@ -653,7 +653,7 @@ class Comparison(StateCheck):
 
     # Rebuilding
 
-    async def _objection(self, receiver: NodeId) -> str:
+    async def _reason_not_to_send(self, receiver: NodeId) -> str | None:
         """Return why this state must not be sent. It is first compared with the other voters that run."""
         index, end_ticks = self._replica.applied_index, self._ticks + self._lifetime_ticks
         if receiver in self._parts.transport.connected():
@@ -676,7 +676,7 @@ class Comparison(StateCheck):
         if self._rebuild_ticks is None or self._ticks < self._rebuild_ticks:
             return []
         voting = {node_id for node_id, peer in self._peers.items() if peer.votes}
-        unknown = self._voter_ids - voting - {self._core.node_id} if self._has_met_others else ()
+        unknown = self._voter_ids - voting - {self._core.node_id} if self._is_past_startup else ()
         return sorted(self._sound_voters() or unknown)
 
     @property

@@ -1,4 +1,4 @@
-"""Keeps reads from changing the state.
+"""Keeps reads from changing a state that contains defaultdicts.
 
 Looking up a missing key adds it to a defaultdict, but only at the member that served the read. So before a
 reader gets the state, the size of each defaultdict in it is noted. Keys beyond that size are left out of

@@ -1,4 +1,5 @@
-"""What a member remembers of comparing digests, so that a copy never counts as a second opinion.
+"""The history of a member's digest comparisons, which keeps a copied state from counting as independent
+evidence.
 
 A state that came by a snapshot has its sender's faults. So it is no evidence against another member until the
 two have had equal digests: only a later difference is the work of its own program. Once it has matched every
@@ -22,7 +23,7 @@ from raft.core.types import Membership, NodeId
 class DigestHistory(NamedTuple):
     is_copy: bool = True
     matched: frozenset[NodeId] = frozenset()
-    """Of a copy: the members whose digest it has matched."""
+    """For a copied state: the members whose digest it has matched."""
     disputers: frozenset[NodeId] = frozenset()
 
     def counts_against(self, node_id: NodeId) -> bool:
@@ -40,11 +41,13 @@ class DigestHistory(NamedTuple):
         others = (membership.voters | membership.voters_outgoing) - {own_id}
         matched = self.matched.union(equal) & membership.members
         own = DigestHistory(True, matched) if self.is_copy and others - matched else DigestHistory(False)
-        side = {**equal, own_id: own}
+        supporters = {**equal, own_id: own}
         disputers = self.disputers.union(different).difference(equal) & others
-        return own._replace(disputers=frozenset(i for i in disputers if not overrules(side, i, membership)))
+        return own._replace(
+            disputers=frozenset(i for i in disputers if not overrules(supporters, i, membership))
+        )
 
 
-def overrules(side: Mapping[NodeId, DigestHistory], node_id: NodeId, membership: Membership) -> bool:
-    """Whether those members of `side` that count against this member are a majority of the voters."""
-    return membership.has_quorum(i for i, history in side.items() if history.counts_against(node_id))
+def overrules(supporters: Mapping[NodeId, DigestHistory], node_id: NodeId, membership: Membership) -> bool:
+    """Whether those members of `supporters` that count against this member are a majority of the voters."""
+    return membership.has_quorum(i for i, history in supporters.items() if history.counts_against(node_id))

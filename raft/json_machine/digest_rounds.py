@@ -1,4 +1,4 @@
-"""When members hash their states.
+"""Schedules the rounds in which all members hash their states.
 
 The leader names an index that nobody has passed yet. Each member applies the log up to there, hashes its
 state in steps between turns of the event loop, and then goes on. A state that no command has touched since
@@ -16,12 +16,12 @@ from raft.json_machine.replica import Replica
 from raft.runtime.applier import Applier
 
 INTERVAL_PERIODS_MIN: Final = 3
-"""A period is an election timeout."""
+"""The shortest interval between rounds, in election timeouts."""
 
 INTERVAL_PER_DURATION: Final = 100
-"""Commands wait while a state is hashed. That takes at most a hundredth of the time."""
+"""The interval between rounds as a multiple of their duration, since commands wait during a round."""
 URGENT_INTERVAL_PER_DURATION: Final = 10
-"""The same while a member's calls wait for a comparison."""
+"""The same multiple while a member's calls wait for a comparison."""
 
 TURN_S_MAX: Final = 0.005
 """After hashing for this long, the event loop runs."""

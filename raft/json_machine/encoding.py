@@ -64,7 +64,7 @@ class Encoded(NamedTuple):
 
 
 def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Encoded:
-    """`defaultdicts`: those of `state`, if it may have been read. Raises UnsupportedState."""
+    """Encode a state, with its `defaultdicts` if it may have been read. Raises UnsupportedState."""
     if _is_plain(state):
         try:
             return Encoded(dump(state), is_tagged=False)

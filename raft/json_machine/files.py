@@ -1,23 +1,23 @@
-"""The files of a JsonMachine, and the snapshots that carry its image to other members.
+"""The state directory of a JsonMachine, and its snapshot source and sink.
 
-    state.json        the image: a line with a header, then the encoded state
+    state.json        the *image*, a checkpoint of the state: a header line, then the encoded state
     failures.json     with failures.tail and `voted`: this member's vote (vote_files.py)
     rebuild.json      exists while the state must be replaced by another member's, and says why
-    discarded         accompanies the rebuild.json of a state that has diverged
+    discarded         a marker that is written with rebuild.json if the state has diverged
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
     trusted           created by an operator: the state is read and sent although it is disputed
-    diverged-*.json   the images of states that differed from another member's, and were replaced
-    replaced-*.json   the images of states that were too far behind to be compared, and were replaced
+    diverged-*.json   backups of states that had diverged, taken before they were replaced
+    replaced-*.json   backups of states that were too far behind to be compared
 
-Images and the small JSON files are replaced atomically. A snapshot sets the old image aside, removes
+Images and the small JSON files are replaced atomically. Installing a snapshot backs up the old image, removes
 digests.json, replaces the image, and then removes rebuild.json. After a crash between these steps, the member
-asks for another snapshot. Without a usable image, the log is replayed or another member sends its state.
+requests another snapshot. Without a usable image, it replays the log or fetches another member's state.
 
-An operator keeps a diverged state by deleting rebuild.json and failures.json. `discarded` tells that from the
-accidental loss of failures.json: it is written after rebuild.json and removed before it, so no crash leaves
-it alone.
+To keep a diverged state, an operator deletes rebuild.json and failures.json. The marker `discarded` shows
+that this was deliberate, and not an accidental loss of failures.json. It is written after rebuild.json and
+removed before it, so a crash never leaves the marker without rebuild.json.
 
-`trusted` vouches for one state and one program, so a snapshot and a start both remove it.
+`trusted` applies to one state and one program, so it is removed by a snapshot and at every start.
 """
 
 from __future__ import annotations
@@ -52,16 +52,16 @@ DIGESTS_NAME: Final = "digests.json"
 TRUSTED_NAME: Final = "trusted"
 
 DIVERGED_KEPT_MAX: Final = 10
-"""Older images of each kind are removed, since a faulty program may diverge again and again."""
+"""The number of backups kept of each kind. It is limited because a faulty program may diverge repeatedly."""
 
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
 SWITCHED_FORMAT: Final = 3
-"""Of an image after the entry SWITCH, plain or tagged. A program that does not know the entry refuses it."""
+"""The format of any image taken after the SWITCH entry. A program that predates the entry refuses it."""
 
 
 class Image(NamedTuple):
-    """The state at one index."""
+    """A checkpoint: the encoded state at one log index, with the outcomes of the commands up to there."""
 
     outcomes: Outcomes
     state: Encoded
@@ -90,7 +90,8 @@ class Image(NamedTuple):
 
     @classmethod
     def unpack(cls, data: bytes, path: str) -> Image:
-        """Raises FormatTooNew; ValueError if this is not an image, or a damaged one."""
+        """Parse the result of `pack`. Raises FormatTooNew, or ValueError if the data is not an intact
+        image."""
         first, _, text = data.partition(b"\n")
         header = json.loads(first)
         if not isinstance(header, dict) or not isinstance(header.get("format"), int):
@@ -115,22 +116,22 @@ def _checksum(content: object) -> int:
 
 
 class Rebuild(NamedTuple):
-    """Why the state must come from another member."""
+    """The content of rebuild.json: why the state must be fetched from another member."""
 
     reason: str
     applied_index: LogIndex = 0
-    """How far the diverged state had got. 0 at a new member, which has none."""
+    """The applied index of the diverged state; 0 at a new member, which has no state."""
 
 
 class Files:
-    """The directory of one machine. All methods block."""
+    """Reads and writes the files in a machine's state directory. All methods block."""
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.image_path = f"{path}/{IMAGE_NAME}"
         self.trusted_path = f"{path}/{TRUSTED_NAME}"
-        self.image_problem = ""
-        """Why there is no usable image on disk, if `read_image` found none and none was saved since."""
+        self.image_error: str | None = None
+        """Set by `read_image` if the image is missing or damaged, and cleared when a new one is saved."""
         self._disk = OsDisk()
         self._votes = VoteFiles(path)
 
@@ -138,19 +139,19 @@ class Files:
         self._votes.close()
 
     def read_image(self) -> Image | None:
-        """Raises FormatTooNew, OSError."""
+        """Return the saved image, or None if it is missing or damaged. Raises FormatTooNew, OSError."""
         try:
             with open(self.image_path, "rb") as file:
                 return Image.unpack(file.read(), self.image_path)
         except FileNotFoundError:
-            self.image_problem = f"{self.image_path} is missing"
+            self.image_error = f"{self.image_path} is missing"
         except ValueError as error:
-            self.image_problem = f"{self.image_path} is damaged ({error})"
-            logger.warning("%s", self.image_problem)
+            self.image_error = f"{self.image_path} is damaged ({error})"
+            logger.warning("%s", self.image_error)
         return None
 
     def write_image(self, image: Image) -> None:
-        """Raises StorageError."""
+        """Replace the saved image atomically. Raises StorageError."""
         try:
             self.stage_image("new", image)
             self.commit_image("new")
@@ -163,37 +164,37 @@ class Files:
     def commit_image(self, suffix: str) -> None:
         self._disk.rename(f"{self.image_path}.{suffix}", self.image_path)
         self._disk.sync_directory(self.path)
-        self.image_problem = ""
+        self.image_error = None
 
     def discard_image(self, suffix: str) -> None:
         with suppress(OSError):
             self._disk.unlink(f"{self.image_path}.{suffix}")
 
-    def set_aside(self, image: Image, kind: Literal["diverged", "replaced"] = "diverged") -> None:
-        """Keep the image of a state that is given up, and log where. Idempotent. Raises OSError."""
+    def back_up(self, image: Image, kind: Literal["diverged", "replaced"] = "diverged") -> None:
+        """Save a backup of an image, and prune the oldest backups. Idempotent. Raises OSError."""
         path = f"{self.path}/{kind}-{image.applied_index}-{crc32(image.state.text):08x}.json"
         if not self._disk.exists(path):
             self.stage_image("diverged", image)
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
             logger.warning("the %s state, as of index %d, is kept in %s", kind, image.applied_index, path)
-        kept = [
+        backups = [
             f"{self.path}/{name}" for name in self._disk.listdir(self.path) if name.startswith(f"{kind}-")
         ]
-        for oldest in sorted(kept, key=lambda each: os.stat(each).st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
+        for oldest in sorted(backups, key=lambda each: os.stat(each).st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
             logger.warning("removing %s, the oldest of the states that were set aside", oldest)
             self._disk.unlink(oldest)
 
-    def read_vote(self, imaged: Outcomes) -> tuple[Vote, bool]:
-        """See VoteFiles.read. If an operator has chosen to keep a diverged state, the vote is forgotten."""
-        if self._has(DISCARDED_NAME) and not self._has(REBUILD_NAME):
-            if not self._has(FAILURES_NAME):
+    def read_vote(self, image_outcomes: Outcomes) -> tuple[Vote, bool]:
+        """Return the saved vote, and whether it is complete (`VoteFiles.read`). If an operator has chosen to
+        keep a diverged state, the vote is reset first."""
+        if self._exists(DISCARDED_NAME) and not self._exists(REBUILD_NAME):
+            if not self._exists(FAILURES_NAME):
                 self._remove(VOTED_NAME)
             self._remove(DISCARDED_NAME)
-        return self._votes.read(imaged)
+        return self._votes.read(image_outcomes)
 
     def write_vote(self, vote: Vote, *, syncs: bool) -> None:
-        """See VoteFiles.write."""
         self._votes.write(vote, syncs=syncs)
 
     def read_rebuild(self) -> Rebuild | None:
@@ -204,13 +205,13 @@ class Files:
         return Rebuild(*(content[name] for name in Rebuild._fields))
 
     def write_rebuild(self, rebuild: Rebuild) -> None:
-        """Raises StorageError."""
+        """Record that the state must be replaced. Raises StorageError."""
         self._write(REBUILD_NAME, rebuild._asdict())
         self.mark_discarded(rebuild)
 
     def mark_discarded(self, rebuild: Rebuild) -> None:
-        """Write the file `discarded` if this rebuild lacks it. Raises StorageError."""
-        if rebuild.applied_index and not self._has(DISCARDED_NAME):
+        """Write the marker `discarded` for a diverged state, unless it exists. Raises StorageError."""
+        if rebuild.applied_index and not self._exists(DISCARDED_NAME):
             self._write(DISCARDED_NAME, {})
 
     def remove_rebuild(self) -> None:
@@ -218,7 +219,7 @@ class Files:
         self._remove(REBUILD_NAME)
 
     def read_history(self) -> DigestHistory | None:
-        """Return None if the file is damaged. Raises FormatTooNew, OSError."""
+        """Return the saved digest history, or None if its file is damaged. Raises FormatTooNew, OSError."""
         try:
             content = read_json(self._disk, self.path, DIGESTS_NAME)
         except FileNotFoundError:
@@ -231,7 +232,7 @@ class Files:
         return DigestHistory(content["is_copy"], matched, disputers)
 
     def write_history(self, history: DigestHistory) -> None:
-        """Raises StorageError."""
+        """Save the digest history. Raises StorageError."""
         members = {"matched": sorted(history.matched), "disputers": sorted(history.disputers)}
         self._write(DIGESTS_NAME, {"is_copy": history.is_copy, **members})
 
@@ -243,12 +244,12 @@ class Files:
         return os.path.exists(self.trusted_path)
 
     def revoke_trust(self) -> None:
-        """Raises OSError."""
-        if self._has(TRUSTED_NAME):
+        """Remove the operator's marker `trusted`, if it exists. Raises OSError."""
+        if self._exists(TRUSTED_NAME):
             logger.warning("removing %s, which a start or a snapshot invalidates", self.trusted_path)
             self._remove(TRUSTED_NAME)
 
-    def _has(self, name: str) -> bool:
+    def _exists(self, name: str) -> bool:
         return self._disk.exists(f"{self.path}/{name}")
 
     def _remove(self, name: str) -> None:
@@ -263,7 +264,7 @@ class Files:
             raise StorageError(f"{name} cannot be written: {os_reason(error, self.path)}") from error
 
 
-class Source:
+class ImageSource:
     """An outgoing snapshot. The position of a chunk is its end offset."""
 
     def __init__(self, image: Image) -> None:
@@ -279,15 +280,14 @@ class Source:
         self._data = b""
 
 
-class Sink:
-    """An incoming snapshot. It is small, so it is buffered in memory until it is complete."""
+class ImageSink:
+    """An incoming snapshot. It is small, so it is buffered in memory until it is complete. `check` raises if
+    this member cannot use the image. `back_up` runs before the old one is replaced."""
 
     image: Image
 
-    def __init__(self, files: Files, check: Callable[[Image], None], set_aside: Callable[[], None]) -> None:
-        """`check` raises an exception if this member cannot use the image. `set_aside` is called before the
-        image replaces this member's."""
-        self._set_aside = set_aside
+    def __init__(self, files: Files, check: Callable[[Image], None], back_up: Callable[[], None]) -> None:
+        self._back_up = back_up
         self._files = files
         self._check = check
         self._data = bytearray()
@@ -306,7 +306,7 @@ class Sink:
         return self.image.applied_index
 
     def commit(self) -> None:
-        self._set_aside()
+        self._back_up()
         self._files.remove_history()
         self._files.revoke_trust()
         self._files.commit_image("incoming")

@@ -1,7 +1,4 @@
-"""JsonMachine: a state machine made of one function and a small state of plain data.
-
-This is its public interface.
-"""
+"""JsonMachine: a state machine made of one function and a small state of plain data."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from raft.common.origin import VERSION_MAX
 from raft.core.types import LogIndex
 from raft.json_machine.comparison import Comparison
 from raft.json_machine.encoding import UnsupportedState
-from raft.json_machine.files import Sink, Source
+from raft.json_machine.files import ImageSink, ImageSource
 from raft.json_machine.replica import Replica
 from raft.runtime.applier import StateMachineError
 from raft.runtime.components import Components
@@ -108,19 +105,19 @@ class JsonMachine(CheckedMachine, Generic[S]):
     def close(self) -> None:
         pass
 
-    def open_snapshot(self) -> Source:
+    def open_snapshot(self) -> ImageSource:
         if not self._replica.agrees_with_vote(self._replica.outcomes):
             raise StateMachineError("the state may have diverged, so it is not sent to other members")
         image = self._replica.take_image()
         if image.applied_index != self.applied_index:
             raise UnsupportedState(self._replica.save_error)
-        return Source(image)
+        return ImageSource(image)
 
-    def begin_restore(self) -> Sink:
-        return Sink(self._replica.files, self._replica.check_snapshot, self._replica.set_aside)
+    def begin_restore(self) -> ImageSink:
+        return ImageSink(self._replica.files, self._replica.check_snapshot, self._replica.back_up)
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
-        assert isinstance(sink, Sink) and sink.image.applied_index == index
+        assert isinstance(sink, ImageSink) and sink.image.applied_index == index
         self._replica.use_copy(sink.image)
 
     def make_check(self, components: Components) -> StateCheck:
@@ -139,9 +136,4 @@ class JsonMachine(CheckedMachine, Generic[S]):
 
     @property
     def lost_reason(self) -> str:
-        return self._replica.files.image_problem
-
-
-def replica_of(machine: JsonMachine[S]) -> Replica[S]:
-    """Return the part of the machine that is for tests, not for users."""
-    return machine._replica
+        return self._replica.files.image_error or ""

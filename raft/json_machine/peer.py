@@ -1,10 +1,14 @@
-"""What another member's StateReport says."""
+"""What a member knows about its peers from their state reports."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
+from raft.common.origin import VERSION_MAX
+from raft.core.errors import ProposalDropped
 from raft.core.messages import StateReport
+from raft.core.types import Membership, NodeId
 from raft.json_machine.digest_history import DigestHistory
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.votes import Vote
@@ -37,8 +41,39 @@ class Peer(NamedTuple):
 
 
 def vote_in(report: StateReport) -> Vote:
-    """Raises ValueError."""
+    """Decode the vote in a report. Raises ValueError."""
     if report.vote:
         last_index, decided_index, *failures = report.vote
         return Vote(Outcomes.decode(failures, last_index), min(decided_index, last_index))
     return Vote()
+
+
+class VoterVersions:
+    """The versions that members have last reported. They are remembered while a member is down."""
+
+    def __init__(self) -> None:
+        self._versions: dict[NodeId, int] = {}
+
+    def record(self, node_id: NodeId, version: int | None) -> None:
+        """None: the member does not report its version, and is taken to apply every command."""
+        self._versions[node_id] = VERSION_MAX if version is None else version
+
+    def keep_only(self, members: Iterable[NodeId]) -> None:
+        self._versions = {i: self._versions[i] for i in members if i in self._versions}
+
+    def of_majority(self, membership: Membership, *, needs_all: bool) -> int | None:
+        """Return the highest version that a majority of the voters can apply. None until a majority has
+        reported, or all if `needs_all`."""
+        voters = membership.voters | membership.voters_outgoing
+        known = voters.intersection(self._versions)
+        if not known or not membership.has_quorum(known) or (needs_all and known != voters):
+            return None
+        return membership.quorum_index(self._versions)
+
+
+def too_new() -> ProposalDropped:
+    """Return the error for a learner's command that no majority of the voters can apply."""
+    return ProposalDropped(
+        "this member is a learner, and the command is too new for the voters, so it was not proposed. "
+        "What to do: upgrade the voters, or pass command_version to the JsonMachine if they know the command"
+    )

@@ -57,7 +57,8 @@ NEW_MEMBER: Final = Rebuild("this member is new")
 
 
 class Replica(Generic[S]):
-    """See JsonMachine for the arguments. A `version` of 0 stands for none."""
+    """One member's state, with its checkpoint and the commands applied since. The arguments are those of
+    JsonMachine, except that `version` is 0 if there is none."""
 
     rebuild: Rebuild | None
     """Set while the state must be replaced by another member's."""
@@ -95,7 +96,7 @@ class Replica(Generic[S]):
         self.use(self._first_image)
 
     def load(self, path: str) -> None:
-        """Raises StorageError, UpgradeRequired."""
+        """Load the image, the vote and the markers from a directory. Raises StorageError, UpgradeRequired."""
         self.files = files = Files(path)
         try:
             image = files.read_image() or self._first_image
@@ -120,15 +121,15 @@ class Replica(Generic[S]):
         self.state: S = image.state.decode()
         self.outcomes = image.outcomes
         self._failures: list[LogIndex] = []
-        """Those of the commands that are being applied. `outcomes` does not have them yet."""
+        """The failed commands of the batch that is being applied, not yet in `outcomes`."""
         self.state_version = image.version
         """The highest version of a command that was applied."""
         self.is_switched = image.is_switched
         self.needed_version = 0
         """The version of a snapshot that was too new for this member."""
         self.rebuild = None
-        self._digest = ""
-        """That of the state, if it is known."""
+        self._digest: str | None = None
+        """The cached digest of the state."""
         self._set_image(image)
 
     def use_copy(self, image: Image) -> None:
@@ -141,7 +142,7 @@ class Replica(Generic[S]):
         self._kept: list[bytes] = []
         """The commands since the image that were not rolled back."""
         self._kept_bytes = self._retry_after_bytes = self._replayed_bytes = 0
-        self.save_error = ""
+        self.save_error: str | None = None
         self._search_defaultdicts()
 
     def _search_defaultdicts(self) -> None:
@@ -193,7 +194,7 @@ class Replica(Generic[S]):
             results = [self._apply_one(command) for command in commands]
             self.outcomes, self._failures = self.outcomes.followed_by(self._failures, applied_index), []
             if commands:
-                self._digest = ""
+                self._digest = None
             self._is_interrupted = False
         return results
 
@@ -264,7 +265,7 @@ class Replica(Generic[S]):
     # Digests
 
     def digest(self) -> str:
-        """Raises UnsupportedState."""
+        """Hash the state without yielding. Raises UnsupportedState."""
         steps = digest_steps(self.state, self.defaultdicts)
         try:
             while True:
@@ -285,7 +286,7 @@ class Replica(Generic[S]):
             logger.error("the state has changed outside of `apply`. Treat `state` as read-only")
             return ""
         if self.state is state:  # a snapshot may have replaced it
-            self._digest, self.save_error = digest, ""
+            self._digest, self.save_error = digest, None
         return digest
 
     def adopt_outcomes(self, index: LogIndex) -> None:
@@ -349,8 +350,8 @@ class Replica(Generic[S]):
         with another initial one."""
         if is_new and not self.applied_index:
             self.discard(NEW_MEMBER)
-        elif self.files.image_problem and self.rebuild is None:
-            self.rebuild = Rebuild(self.files.image_problem)
+        elif self.files.image_error and self.rebuild is None:
+            self.rebuild = Rebuild(self.files.image_error)
 
     def keep(self) -> None:
         """Undo `discard_initial_state`."""
@@ -364,13 +365,13 @@ class Replica(Generic[S]):
             self.needed_version = image.version
         self._require_version(image.version)
 
-    def set_aside(self) -> None:
-        """Keep the state on disk before it is replaced. Even one that only lags may be the last with the
-        right effect of a command. Blocking. Raises StorageError."""
+    def back_up(self) -> None:
+        """Save a backup of the state before it is replaced. Even a state that only lags may be the last
+        one in which a command had the right effect. Blocks. Raises StorageError."""
         if self.files.path and self.applied_index:
             differs = self.rebuild is not None or self.suspect_index or self.history.disputers
             try:
-                self.files.set_aside(self.take_image(), "diverged" if differs else "replaced")
+                self.files.back_up(self.take_image(), "diverged" if differs else "replaced")
             except OSError as error:
                 raise StorageError(
                     f"the state cannot be kept: {os_reason(error, self.files.path)}"

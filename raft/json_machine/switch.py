@@ -1,4 +1,4 @@
-"""When a cluster begins to roll back the commands that it refuses (ADR 0041).
+"""Proposes the SWITCH entry, a feature gate after which refused commands are rolled back (ADR 0041).
 
 Until its log has the entry SWITCH, a cluster keeps what a refused command has changed. So stored logs replay
 as they did, and members of the previous release, which never roll a refusal back, agree with the others. The
@@ -20,10 +20,10 @@ from raft.runtime.components import Components
 
 
 class Switch:
-    """Proposes the entry SWITCH. Any number of members may do so, since only the first entry counts."""
+    """Proposes the entry SWITCH. Any number of members may do so, since only the first entry counts.
+    `is_founder` is set if this process bootstraps a new cluster, which does not wait for silent members."""
 
     def __init__(self, components: Components, *, is_founder: bool) -> None:
-        """`is_founder`: this process begins a new cluster, in which a silent member delays nobody."""
         self._parts = components.parts
         self._wait_ticks = components.config.election_timeout_ticks
         self._is_founder = is_founder

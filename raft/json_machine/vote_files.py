@@ -81,7 +81,7 @@ class _FailuresText:
 
 
 class VoteFiles:
-    """All methods block."""
+    """Reads and writes the files that hold a member's vote. All methods block."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -90,16 +90,16 @@ class VoteFiles:
         self._text: _FailuresText | None = None
         """What failures.json has, if this process has written it."""
 
-    def read(self, imaged: Outcomes) -> tuple[Vote, bool]:
+    def read(self, image_outcomes: Outcomes) -> tuple[Vote, bool]:
         """Return the saved vote, and whether it is complete. It is not if there is no file, or one without
-        `last_index`. `imaged` are the outcomes of the saved image. Raises StorageError, OSError."""
+        `last_index`. Raises StorageError, OSError."""
         try:
             content = self._read_failures()
         except (FileNotFoundError, CorruptIdentity) as error:
             is_missing = isinstance(error, FileNotFoundError)
             if is_missing and not self._disk.exists(f"{self._path}/{VOTED_NAME}"):
                 return Vote(), False
-            if (vote := self._read_voted(imaged.encode())) is not None:
+            if (vote := self._read_voted(image_outcomes.encode())) is not None:
                 return vote, True
             raise StorageError(
                 f"{self._path}/{FAILURES_NAME} is {'missing' if is_missing else 'damaged'}, so commands that "

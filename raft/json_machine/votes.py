@@ -34,10 +34,10 @@ class Vote(NamedTuple):
 
 
 class Electorate:
-    """Whose votes count. A member may not yet have heard of a decision when the voters change, and must not
-    decide again with other voters. So until it knows the outcomes up to the change, only a majority of those
-    that remain counts: that overlaps every earlier majority. This ends after `change_ticks`, since some of
-    them may be down for good."""
+    """The voters whose votes count. When the voters change, a member may have missed a decision, and must not
+    decide again with the new ones. So until it knows the outcomes up to the change, only a majority of the
+    remaining voters counts, which overlaps every earlier majority. This ends after `change_ticks`, since some
+    of them may be down permanently."""
 
     def __init__(self, membership: Membership, change_ticks: int) -> None:
         self._latest = self.membership = membership
@@ -59,7 +59,7 @@ class Electorate:
             self.membership, self._change_index = latest, 0
 
     def count(self, own: Vote, saved: Mapping[NodeId, Outcomes], assenting: Collection[NodeId]) -> Vote:
-        """See count_votes. The former voters decide nothing after the change."""
+        """Apply `count_votes` with this electorate. Former voters decide nothing after the change."""
         counted = count_votes(own, saved, assenting, self.membership, breaks_ties=not self.is_changing)
         if self.is_changing:
             return Vote(own.outcomes, max(own.decided_index, min(counted.decided_index, self._change_index)))

@@ -21,8 +21,10 @@ READ_BYTES_MAX: Final = 128 * 1024
 
 
 class CommittedCommands:
+    """Streams the applied commands to any number of readers. `state_index` returns the state machine's
+    applied index, or 0 while its state is lost."""
+
     def __init__(self, core: RaftView, state_index: Callable[[], LogIndex]) -> None:
-        """`state_index` returns the state machine's applied index, or 0 while its state is lost."""
         self._core = core
         self._state_index = state_index
         self._changed = asyncio.Event()

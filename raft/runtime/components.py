@@ -23,6 +23,7 @@ from raft.runtime.proposals.table import Proposals
 from raft.runtime.proposals.window import ProposalWindow
 from raft.runtime.reads import Reads
 from raft.runtime.snapshots.compaction import LogCompaction
+from raft.runtime.snapshots.installer import Installer
 from raft.runtime.snapshots.snapshots import Snapshots
 from raft.runtime.state_check import CheckedMachine, StateCheck
 from raft.runtime.state_machine import SnapshotMachine, can_snapshot
@@ -41,7 +42,7 @@ NEVER_BYTES = 1 << 62
 
 
 class Components:
-    """Everything that the driver runs, and in which the callers of Node wait."""
+    """The queues, workers and plugins that the driver runs, and on which the callers of Node wait."""
 
     def __init__(self, config: NodeConfig, parts: Parts, driver: Driver) -> None:
         self.config = config
@@ -82,7 +83,7 @@ class Components:
 
     def wait_applied(self, index: LogIndex) -> asyncio.Future[None]:
         if self.snapshots is not None and self.snapshots.is_lost:
-            index = max(index, self.snapshots.needed_index)
+            index = max(index, self.snapshots.installer.needed_index)
         return self.reads.wait_applied(index, self.parts.core.view.applied_index, self._loop)
 
     @property
@@ -229,25 +230,35 @@ class Components:
         )
 
     def _make_snapshots(self) -> Snapshots:
-        return Snapshots(
-            cast(SnapshotMachine, self.parts.machine),
-            is_lost=self.parts.is_state_lost,
-            config=self.config,
-            core=self.parts.core,
-            log=self.parts.log,
+        machine, parts = cast(SnapshotMachine, self.parts.machine), self.parts
+        installer = Installer(
+            machine,
+            is_lost=parts.is_state_lost,
+            core=parts.core,
+            log=parts.log,
             applier=self.applier,
             proposals=self.proposals,
             writer=self.writer,
-            notes=self.parts.directory,
-            others=lambda: self.group.members.others,
-            transport=self.parts.transport,
-            worker=self.parts.snapshot_worker,
-            random_bits=self.parts.random_bits,
+            intents=parts.directory,
+            worker=parts.snapshot_worker,
             stats=self.stats,
             plugins=self.plugins,
             wake=self.wake,
             installed=self._driver.on_snapshot_installed,
             failed=self.fail,
+        )
+        return Snapshots(
+            machine,
+            installer=installer,
+            config=self.config,
+            core=parts.core,
+            terms=parts.directory.terms,
+            others=lambda: self.group.members.others,
+            transport=parts.transport,
+            worker=parts.snapshot_worker,
+            random_bits=parts.random_bits,
+            stats=self.stats,
+            wake=self.wake,
         )
 
     def _make_state_check(self) -> StateCheck:

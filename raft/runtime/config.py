@@ -196,9 +196,9 @@ class NodeConfig:
             faults.append("data_dir is empty")
         urls = [*self.listen_peer_urls, *self.peer_urls]
         for member in self.members.values():
-            given: object = member.peer_urls
-            if isinstance(given, str):
-                faults.append(f"peer_urls of member {member.name} must be a tuple: ({given!r},)")
+            value: object = member.peer_urls
+            if isinstance(value, str):
+                faults.append(f"peer_urls of member {member.name} must be a tuple: ({value!r},)")
             elif not member.peer_urls:
                 faults.append(f"member {member.name} has no peer URL")
             else:
@@ -276,5 +276,5 @@ class NodeConfig:
         )
 
 
-def _are_members(given: object) -> bool:
-    return isinstance(given, Mapping) and all(hasattr(each, "peer_urls") for each in given.values())
+def _are_members(value: object) -> bool:
+    return isinstance(value, Mapping) and all(hasattr(each, "peer_urls") for each in value.values())

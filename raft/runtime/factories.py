@@ -1,4 +1,4 @@
-"""How a node makes its core and opens its log, and where its random numbers come from.
+"""Factories for a node's core, its log and its random numbers, which the simulator replaces.
 
 With `make_worker`, `directory` and `transport` of Node.start a caller can replace threads, disk and network.
 These factories replace the rest. So the simulator can run a real node without threads, real time or real
@@ -28,7 +28,7 @@ RandomBits: TypeAlias = Callable[[int], int]
 
 
 class MakeRaft(Protocol):
-    """Has the signature of the class Raft."""
+    """A factory with the signature of the class Raft."""
 
     def __call__(
         self,
@@ -44,20 +44,20 @@ class MakeRaft(Protocol):
 
 
 class OpenLog(Protocol):
-    """Has the signature of raft.storage.open_log. Called in the log's worker."""
+    """A factory with the signature of `open_log`. It is called in the log's worker."""
 
     def __call__(self, disk: Disk, directory: str, identity: Identity, options: LogOptions) -> LogStore: ...
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFactories:
-    """For Node.start. The defaults are those of production."""
+    """The factories that `Node.start` uses. The defaults are those of production."""
 
     make_raft: MakeRaft = Raft
     make_core: Callable[[Raft], RawNode] = RawNode
     open_log: OpenLog = open_log
     random_bits: RandomBits = secrets.randbits
-    """For the run id, snapshot ids, and the seed of the core's own generator. No two processes may ever draw
-    the same numbers."""
+    """The source of the run id, snapshot ids, and the seed of the core's own generator. No two processes may
+    ever draw the same numbers."""
     clock_s: Callable[[], float] = machine_s
-    """For QuietTime. With any other clock, a restarted process cannot tell how long it was down."""
+    """The clock of QuietTime. With any other clock, a restarted process cannot tell how long it was down."""

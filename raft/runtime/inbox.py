@@ -70,7 +70,6 @@ class Inbox:
         end_s = self._loop.time() + components.config.turn_budget_s
         while True:
             message = self.messages.popleft()
-            components.stats.messages_stepped += 1
             if type(message) is Propose and (message.max_batch_delay_us or self._rounds.present):
                 self._rounds.hold(message)
             elif type(message) in STATE_MESSAGES:
@@ -80,7 +79,7 @@ class Inbox:
             if not self.messages or self._loop.time() >= end_s:
                 break
         if core.view.role is not role:
-            # What misses a new leader's first append waits a round trip for the reply to it.
+            # Proposals that miss a new leader's first append would wait a round trip for its reply.
             self._proposals.retry_backlog()
 
     def _feed_ticks(self) -> None:

@@ -1,4 +1,4 @@
-"""Commands as JSON."""
+"""Encodes commands as JSON, and decodes them with a limit on their nesting depth."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ A job is a write of the log, or one step of a flush of the state while committed
 Only the state machine can tell a slow flush from a hung one, so flushes count only if it reports their
 progress (`blocking_flush_progress` in state_machine.py). No other reason for applying nothing is a stall.
 
-A leader whose disk hung for half a minute kept sending heartbeats, so nobody replaced it (etcd #15247, known
+A leader whose disk hangs keeps sending heartbeats, so nobody would replace it (etcd #15247, known
 bug 31). Here the core is notified after an election timeout, and transfers leadership. After a longer limit
 the process exits: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB:
 after 20 s).
@@ -68,7 +68,9 @@ class _JobTimer:
 
 
 class StallDetector:
-    """Counts how long the disk's current jobs take. Owned by the driver; all methods on the loop's thread."""
+    """Counts how long the disk's current jobs take. Owned by the driver; all methods on the loop's thread.
+    `path` is named in error messages. `stall_changed(is_stalled)` is called when a stall begins and ends,
+    `failed` once, with LogStalled."""
 
     def __init__(
         self,
@@ -81,8 +83,6 @@ class StallDetector:
         stall_changed: Callable[[bool], None],
         failed: Callable[[BaseException], None],
     ) -> None:
-        """`path`: for messages. `stall_changed(is_stalled)` is called when a stall begins and ends, `failed`
-        once, with LogStalled."""
         self._path = path
         self._tick_s = tick_s
         self._stall_ticks = stall_ticks

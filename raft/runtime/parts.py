@@ -176,7 +176,8 @@ async def open_parts(
 def _log_worker(
     name: str, make_worker: Callable[[str], Worker], directory: DataDirectory, factories: NodeFactories
 ) -> Worker:
-    """A native write would bypass a worker, a disk or a log that the caller has replaced."""
+    """Return the log's worker. It is the native one unless the caller has replaced the worker, the disk or
+    the log, which a native write would bypass."""
     is_standard = (make_worker, type(directory.disk), factories.open_log) == (ThreadWorker, OsDisk, open_log)
     if is_standard and native_worker.IS_AVAILABLE and native_worker.has_real_threads():
         return native_worker.NativeWorker(name)
@@ -231,7 +232,7 @@ def _make_core(
     config: Config,
     directory: DataDirectory,
     log: LogStore,
-    found: startup.Found,
+    found: startup.StartupState,
     factories: NodeFactories,
 ) -> RawNode:
     try:

@@ -25,7 +25,7 @@ logger = logging.getLogger("raft.runtime.node")  # programs configure their logg
 
 
 class Shutdown:
-    """The end of one node. Each step runs once, whoever asks for it and however often."""
+    """The shutdown sequence of one node. Each step runs once, however often it is requested."""
 
     def __init__(self, config: NodeConfig, parts: Parts, driver: Driver) -> None:
         self.has_begun = False
@@ -45,11 +45,10 @@ class Shutdown:
         parts.closing.add(self._final_flush)
         parts.closing.add(parts.snapshot_worker.stop)
         if driver.snapshots is not None:
-            parts.closing.add(driver.snapshots.end)
+            parts.closing.add(driver.snapshots.sender.stop)
         parts.closing.add(parts.transport.stop)
 
     async def drain(self, timeout_s: float | None) -> None:
-        """See `Node.drain`."""
         if timeout_s is not None:
             self._drain_end_s = min(self._drain_end_s, self._loop.time() + timeout_s)
         await asyncio.wait([self._begin_drain()])
@@ -77,7 +76,7 @@ class Shutdown:
 
     def _record_removal(self) -> None:
         try:
-            self._parts.directory.note_removed()
+            self._parts.directory.record_removed()
         except StorageError as error:
             # After a restart, its peers will report the removal again.
             logger.warning("cannot record that this member was removed: %s", error)

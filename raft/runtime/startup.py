@@ -29,7 +29,7 @@ from raft.transport.interface import CopyOfMember
 logger = logging.getLogger(__name__)
 
 
-class Found(NamedTuple):
+class StartupState(NamedTuple):
     """What startup found on disk."""
 
     applied_index: LogIndex
@@ -153,10 +153,10 @@ def finish_install(directory: DataDirectory, log: LogStore, applied_index: LogIn
         is_there = log.first_index - 1 <= index <= log.last_index and log.term(index) == term
         if not is_there:
             log.reset(index, term, membership)
-    directory.forget_installing()
+    directory.clear_installing()
 
 
-def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> Found:
+def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> StartupState:
     """Decide where to resume. Raises StorageError if data is lost and no other member could restore it."""
     node_id, applied_index = directory.identity.node_id, machine.applied_index
     known = log.memberships()
@@ -186,7 +186,7 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> F
         if is_short:
             logger.warning("%s. If no other member has it, put back what is missing or damaged", problem)
         applied_index = 0
-    return Found(applied_index, is_recovering or directory.starts.is_rolled_back, is_state_lost)
+    return StartupState(applied_index, is_recovering or directory.starts.is_rolled_back, is_state_lost)
 
 
 def is_state_ahead(log: LogStore, applied_index: LogIndex) -> bool:

@@ -31,16 +31,16 @@ class StateCheck(Plugin):
     mismatched: Set[NodeId] = frozenset()
     """The members whose state differed from this one's when they were last compared."""
     refusal: Callable[[], Stopping] | None = None
-    """Makes the error for calls, while this member does not serve."""
+    """A factory for the error that calls get while this member does not serve."""
 
     def __init__(self, parts: Parts, snapshots: Snapshots | None) -> None:
         self._parts = parts
         self._donor = snapshots
 
     @property
-    def problem(self) -> str:
-        """Why this member does not serve, or cannot save its state. Empty if all is well."""
-        return ""
+    def problem(self) -> str | None:
+        """Why this member does not serve, or cannot save its state; None if it is healthy."""
+        return None
 
     def on_message(self, message: Message) -> None:
         """Handle one of STATE_MESSAGES."""

@@ -59,7 +59,6 @@ class StateMachine(Protocol):
     def applied_index(self) -> LogIndex:
         """The index of the last entry that the state contains. A start replays the log after it, so it must
         be stored with the state in the same atomic write (known bug 18; etcd #13766)."""
-        ...
 
     def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
         """Apply `commands` in order and bring the state to `applied_index`, atomically.
@@ -70,7 +69,6 @@ class StateMachine(Protocol):
         nothing but the state and the commands: each member batches them differently. An exception raised *by*
         apply stops the node, because its state would no longer equal the others'.
         """
-        ...
 
     # Optional, for machines that keep their state in files:
     #
@@ -107,7 +105,6 @@ class StateMachine(Protocol):
 
     def flush_wanted(self) -> bool:
         """Return True when so much was applied since the last flush that a restart would be slow."""
-        ...
 
     def flush(self) -> LogIndex:
         """Make the state durable, and return an applied index that is certainly durable: the log before it
@@ -117,11 +114,9 @@ class StateMachine(Protocol):
         This may block, and runs concurrently with `apply`. It is called when `flush_wanted` says so, before
         the log is compacted, and at shutdown.
         """
-        ...
 
     def close(self) -> None:
         """Release everything. Called last, after the log is closed."""
-        ...
 
 
 class SnapshotChunk(NamedTuple):
@@ -142,17 +137,14 @@ class SnapshotSource(Protocol):
     @property
     def index(self) -> LogIndex:
         """The applied index of this state."""
-        ...
 
     def chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
         """Yield the state from its beginning, or resume after the position `after`. Each step should take a
         few milliseconds at most. The chunks must be deterministic: the same in every call, wherever it
         starts."""
-        ...
 
     def close(self) -> None:
         """Release the snapshot, even in the middle of `chunks`. Must be idempotent."""
-        ...
 
 
 class SnapshotSink(Protocol):
@@ -168,11 +160,9 @@ class SnapshotSink(Protocol):
 
     def write(self, data: bytes) -> None:
         """Take the next chunk. Raises ValueError if it cannot be part of a state."""
-        ...
 
     def finish(self) -> None:
         """Check the state, which is complete now, and make it durable. It is not in use yet."""
-        ...
 
     def commit(self) -> None:
         """Make it the state that the next start finds, durably and atomically. Called after `finish`, while
@@ -181,11 +171,9 @@ class SnapshotSink(Protocol):
         The new state must contain everything that was applied here. If it does not, a member came back with
         an older disk, and another history has replaced acknowledged writes. The library cannot notice this
         once the sender's log is compacted. If your machine can, it should exit the process instead."""
-        ...
 
     def discard(self) -> None:
         """Remove what was built. Never called after `commit`. Never raises."""
-        ...
 
 
 class SnapshotMachine(StateMachine, Protocol):
@@ -210,18 +198,15 @@ class SnapshotMachine(StateMachine, Protocol):
     def open_snapshot(self) -> SnapshotSource:
         """Return a snapshot of the current state, at `applied_index`. Must be fast. Several may be open at
         once."""
-        ...
 
     def begin_restore(self) -> SnapshotSink:
         """Begin to build a state from a snapshot, beside the present one, and remove what an earlier attempt
         left. Blocking: called in the sinks' thread. One at a time."""
-        ...
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         """Switch to the state that `sink` has committed, whose applied index is `index`. Quick, on the event
         loop's thread. Reads in progress may finish on the old state. Raises if the state is not at `index`,
         which is fatal."""
-        ...
 
 
 def check_machine(machine: StateMachine) -> None:

@@ -15,19 +15,19 @@ class NodeStats:
     ticks_skipped: int = 0
     """Ticks that the core did not get, because the loop had been blocked for too long."""
 
-    messages_stepped: int = 0
     proposals: int = 0
     proposal_batches: int = 0
     proposals_repeated: int = 0
     """Proposals that were provably lost, and retried."""
     proposals_expired: int = 0
+    proposals_skipped: int = 0
+    """Proposals whose outcome is unknown because a snapshot was installed over them."""
     reads: int = 0
     read_batches: int = 0
     reads_expired: int = 0
 
     log_writes: int = 0
     """Batches of appends that were given to the log. Each syncs at most once."""
-    log_appends: int = 0
     log_entries: int = 0
     """log_entries / log_writes is the size of a group commit."""
     log_stalls: int = 0
@@ -35,7 +35,6 @@ class NodeStats:
 
     entries_applied: int = 0
     apply_slices: int = 0
-    commands_malformed: int = 0
     flushes: int = 0
 
     log_compactions: int = 0
@@ -45,11 +44,9 @@ class NodeStats:
     """Transfers that resumed where an earlier attempt was interrupted."""
     snapshots_failed: int = 0
     """Attempts to send one that failed."""
-    snapshot_bytes_sent: int = 0
     snapshots_received: int = 0
     """Snapshots that arrived complete."""
     snapshots_installed: int = 0
-    snapshot_bytes_received: int = 0
 
     leader_changes: int = 0
     """Times that this node learned of a leader."""

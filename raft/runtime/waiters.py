@@ -23,7 +23,6 @@ class Waiter(Protocol[T_contra]):
     def done(self) -> bool:
         """Return whether nobody waits any more. The node then drops the call, if it still can. This must
         not raise."""
-        ...
 
     def set_result(self, result: T_contra, /) -> None: ...
 
@@ -31,7 +30,7 @@ class Waiter(Protocol[T_contra]):
 
 
 def succeed(waiter: Waiter[Any], result: object) -> None:
-    """Give its result to a waiter that is not done."""
+    """Deliver a result to a waiter that is not done."""
     try:
         waiter.set_result(result)
     except (Exception, asyncio.CancelledError) as error:

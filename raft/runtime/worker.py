@@ -23,11 +23,9 @@ class Worker(Protocol):
 
     def submit(self, job: Job, done: Done) -> None:
         """Run `job` off the loop, then `done` on it. Called on the loop's thread."""
-        ...
 
     async def stop(self) -> None:
         """Return when all jobs are done and reported."""
-        ...
 
 
 async def run_in(worker: Worker, job: Job) -> Any:

@@ -59,6 +59,8 @@ class LeaderAck(NamedTuple):
 
 
 class WriteFate(Enum):
+    """The final outcome of a write that only the leader has acknowledged."""
+
     COMMITTED = "committed"
     LOST = "lost"
     """It is in no valid log, and never will be."""
@@ -96,7 +98,7 @@ class _Write:
 class LeaderAcks(Plugin):
     """The leader-acknowledged writes whose fate is not known yet. Owned by the driver; all methods run on the
     event loop's thread. Every write is in one of `_fresh` and `_appended`; together they are never more than
-    the limits allow."""
+    the limits allow. `wake` makes the driver call `feed` soon."""
 
     def __init__(
         self,
@@ -109,7 +111,6 @@ class LeaderAcks(Plugin):
         counters: AckCounters,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` makes the driver call `feed` soon."""
         self._wake = wake
         self._core = core
         self._propose = propose
@@ -154,7 +155,7 @@ class LeaderAcks(Plugin):
         self._wake()
         return future
 
-    def _refusal(self, size: int, now_s: float) -> str:
+    def _refusal(self, size: int, now_s: float) -> str | None:
         limits = self._limits
         if self._core.role is not Role.LEADER:
             return "this member is not the leader"
@@ -166,7 +167,7 @@ class LeaderAcks(Plugin):
             return f"{self._bytes} bytes are not replicated yet, at most {limits.bytes_max}"
         if self._appended and (now_s - self._appended[0].begin_s) * 1000.0 > limits.ms_max:
             return f"a write has not been replicated for {limits.ms_max} ms"
-        return ""
+        return None
 
     def feed(self) -> None:
         """Propose the fresh writes to the core, as one batch."""

@@ -33,6 +33,8 @@ INDEX_MAX: Final = (1 << 64) - 1
 
 
 class Verdict(Enum):
+    """How the wait of a write ends. The module's docstring explains the values."""
+
     MET = "met"
     LIFTED = "lifted"
     UNMET = "unmet"
@@ -76,11 +78,11 @@ class Ruling:
         degrades = self.policy.is_on and self.policy.on_timeout is OnTimeout.DEGRADE
         if index <= self.met_index:
             return Verdict.MET
-        is_over = is_overdue or (self.possible_index is not None and index > self.possible_index)
+        is_hopeless = is_overdue or (self.possible_index is not None and index > self.possible_index)
         is_own_met = self.own_index is None or index <= self.own_index
-        if is_own_met and self._is_lifted(is_over=is_over):
+        if is_own_met and self._is_lifted(is_hopeless=is_hopeless):
             return Verdict.LIFTED if degrades else self.failure(term)
-        if not is_over:
+        if not is_hopeless:
             return None
         has_own_demand = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
         if degrades and not has_own_demand and index > self.base_index:
@@ -102,10 +104,10 @@ class Ruling:
         """Return which label rules the entry at `index` does not meet, as far as is known here."""
         return self.full.rules if self.view is None else unmet_rules(self.full, self.view, index)
 
-    def _is_lifted(self, *, is_over: bool) -> bool:
+    def _is_lifted(self, *, is_hopeless: bool) -> bool:
         # RECOVERING: members are catching up, so it is worth waiting until the timeout, but no longer.
         state = self.state
-        return state is AckState.DEGRADED or (state is AckState.RECOVERING and is_over)
+        return state is AckState.DEGRADED or (state is AckState.RECOVERING and is_hopeless)
 
 
 def rule(

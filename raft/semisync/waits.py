@@ -18,8 +18,8 @@ ones, so its verdict holds for everything that its caller has written or read. O
 later ones do not wait again until the policy is met for its entry: they could not end sooner than it did.
 
 Waiting writes are grouped by what was asked for, in the order of their entries, so that a report costs one
-look at each group and at the writes that end. They count against the limits of proposals. Each has one future
-and no task. A crash ends the waiting; the writes themselves are committed.
+check of each group and of the writes that end. They count against the limits of proposals. Each has one
+future and no task. A crash ends the waiting; the writes themselves are committed.
 """
 
 from __future__ import annotations
@@ -50,26 +50,26 @@ class LogPosition(Protocol):
     def term(self) -> Term: ...
 
 
-class _Kind(NamedTuple):
-    """Writes of one kind share a ruling."""
+class _GroupKey(NamedTuple):
+    """The key by which waiting writes are grouped. A group shares one ruling."""
 
     request: AckRequest | None
-    """With its own timeout, if any, replaced by 1 ms."""
+    """The write's request, with its timeout, if any, normalized to 1 ms."""
     is_free: bool
     """The write is exempt from the cluster's policy."""
     is_barrier: bool = False
     """Barriers have a group of their own, since they may be ahead of writes that are not applied yet."""
 
 
-_BARRIER: Final = _Kind(AckRequest(), is_free=False, is_barrier=True)
+_BARRIER: Final = _GroupKey(AckRequest(), is_free=False, is_barrier=True)
 _SOME_TIMEOUT: Final = AckRequest(timeout_ms=1)
 
 
-def _kind(request: AckRequest | None, *, is_free: bool) -> _Kind:
+def _group_key(request: AckRequest | None, *, is_free: bool) -> _GroupKey:
     if request is not None and request.timeout_ms is not None:
         asks = request.asks
         request = AckRequest(request.replicas, request.stage, 1) if asks else _SOME_TIMEOUT
-    return _Kind(request, is_free)
+    return _GroupKey(request, is_free)
 
 
 class _Waiter:
@@ -98,7 +98,7 @@ class _Waiter:
         size: int,
         begin_s: float,
         due_s: float,
-        kind: _Kind,
+        kind: _GroupKey,
     ) -> None:
         self.sequence = sequence
         self.future = future
@@ -122,7 +122,8 @@ class _Waiter:
 
 class AckWaits:
     """The applied writes that wait for acknowledgements. Owned by the driver; all methods run on the event
-    loop's thread."""
+    loop's thread. `want(applied)` asks the leader for progress reports, optionally with applied indexes. It
+    is repeated every `want_ticks`."""
 
     def __init__(
         self,
@@ -133,8 +134,6 @@ class AckWaits:
         want: Callable[[bool], None],
         want_ticks: int,
     ) -> None:
-        """`deadlines`: of the waits. `want(applied)`: ask the leader for reports, also of what members have
-        applied; repeated every `want_ticks`."""
         self._own_id = own_id
         self._clock = clock
         self._deadlines = deadlines
@@ -142,7 +141,7 @@ class AckWaits:
         self._want_ticks = self._want_in_ticks = want_ticks
         self.counters = AckCounters()
         self.settings: AckSettings = NO_ACKS
-        """As committed."""
+        """The committed policy and its state."""
         self.is_on = False
         """Whether a policy is on: then every write waits."""
         self.wait_s = 0.0
@@ -160,12 +159,12 @@ class AckWaits:
         self.needs_judging = False
         """Whether `judge` has something to do."""
         self._waiters: dict[int, _Waiter] = {}
-        self._groups: dict[_Kind, dict[int, _Waiter]] = {}
+        self._groups: dict[_GroupKey, dict[int, _Waiter]] = {}
         """Writes that share a ruling. Each may have a timeout of its own."""
         self._overdue: dict[int, _Waiter] = {}
         """Writes that have timed out, but still wait for the entry that declares the cluster degraded."""
         self._fresh: list[_Waiter] = []
-        self._rulings: dict[_Kind, Ruling] = {}
+        self._rulings: dict[_GroupKey, Ruling] = {}
         """A cache, cleared whenever an input of the rulings changes."""
         self.count = 0
         """The number of waiting writes."""
@@ -213,7 +212,7 @@ class AckWaits:
         if is_free and (request is None or not request.asks):
             future.set_result(self._reply_without_policy(command, result, request))
             return
-        kind = _kind(request, is_free=is_free)
+        kind = _group_key(request, is_free=is_free)
         self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind))
 
     def begin_barrier(
@@ -409,7 +408,7 @@ class AckWaits:
         self._rulings.clear()
         self.needs_judging = bool(self._waiters)
 
-    def _rule(self, kind: _Kind) -> Ruling:
+    def _rule(self, kind: _GroupKey) -> Ruling:
         ruling = self._rulings.get(kind)
         if ruling is None:
             settings = self.settings

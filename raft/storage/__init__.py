@@ -1,23 +1,6 @@
 """What a member stores on disk: its write-ahead log with term and vote, and its identity.
 
-Read log_store.py first, then recovery.py.
-
-    log_store               writes the log and reads its entries
-    log_index               the term and the position of each entry, in memory
-    recovery                opens a log: detects torn writes, corruption and lost data, and repairs the tail
-    record                  the format of the log's records
-    segment                 the files of the log
-    compaction              which segments can be dropped
-    high_water              a second file that records how far the log was durable
-    last_append             when entries were last appended, for the next process on the machine
-    membership_history      which configuration was in force at which entry
-    directory               the data directory: identity, lock, and what is known about other members
-    starts, past_terms      files in it that detect a stale copy, and a snapshot from a divergent history
-    json_file               atomic, checksummed writes of its small files
-    disk, memory_disk       the real file system, and one in memory that can lose power
-    descriptors             opens files while the process is at its limit of file descriptors
-    inspection              read-only inspection of a data directory
-    durations, errors       a latency histogram; the storage errors
+Read log_store.py first, then recovery.py. directory.py lists the files of a data directory.
 """
 
 from raft.storage.compaction import SegmentSpan, compactable_index

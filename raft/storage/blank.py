@@ -1,5 +1,5 @@
-"""A blank data directory has an identity, but its member has never voted or stored an entry. It has promised
-nothing, so it can be discarded."""
+"""Detects and discards a blank data directory: one that has an identity, but whose member has never voted or
+stored an entry, and so has promised nothing."""
 
 from __future__ import annotations
 

@@ -22,10 +22,10 @@ T = TypeVar("T")
 
 SPARES: Final = 12
 LOOP_SPARES: Final = 4
-"""Worker threads leave these to the event loop, which closes no connections while it waits."""
+"""The spares that are reserved for the event loop, which cannot close connections while it waits."""
 
 WORKER_WAIT_S_MAX: Final = 15.0
-"""Then the error is raised: before the wait is taken for a hung disk, and so that a node can be stopped."""
+"""How long a worker waits for a descriptor. A longer wait would look like a hung disk, and block a stop."""
 LOOP_WAIT_S_MAX: Final = 2.0
 RETRY_S: Final = 0.01
 

@@ -154,7 +154,8 @@ class DataDirectory:
         `is_joining`, `members` are those with which the cluster began, this member is added later, and
         `cluster_id` is needed. At later starts these two are ignored, and given ids must match those in the
         directory.
-        `disk`: None means the real file system, with the lock. Other disks are not shared, and need no lock.
+        By default `disk` is the real file system, with the lock. Other disks are not shared, and need no
+        lock.
 
         Raises DataDirectoryLocked, WrongIdentity, CorruptIdentity, FormatTooNew, and StorageError for errors
         of the file system.
@@ -196,7 +197,7 @@ class DataDirectory:
             raise
 
     @classmethod
-    def look_at(cls, path: str, disk: Disk) -> DataDirectory:
+    def open_read_only(cls, path: str, disk: Disk) -> DataDirectory:
         """Read a used directory without locking or modifying it.
 
         Raises FileNotFoundError if there is no identity, CorruptIdentity, FormatTooNew, OSError.
@@ -277,7 +278,7 @@ class DataDirectory:
         fatal."""
         return self._record_starts(lambda: self.starts.peer_remembers(start))
 
-    def note_set_back(self) -> None:
+    def record_rollback(self) -> None:
         """Record that this directory is a stale copy, taken since the last start. Raises StorageError:
         fatal."""
         self._record_starts(self.starts.lost_since_start)
@@ -287,7 +288,7 @@ class DataDirectory:
         fatal."""
         self._record_starts(lambda: self.starts.remember(node_id, start))
 
-    def note_recovered(self) -> None:
+    def record_recovered(self) -> None:
         """Record that this member again has everything that it ever acknowledged. Raises StorageError:
         fatal."""
         self._record_starts(self.starts.caught_up)
@@ -301,7 +302,7 @@ class DataDirectory:
     # A snapshot replaces the state, and then the log. After a crash between the two, installing.json tells
     # the next start to bring the log in line with the state (ADR 0006).
 
-    def note_installing(self, index: LogIndex, term: Term, membership: Membership) -> None:
+    def record_installing(self, index: LogIndex, term: Term, membership: Membership) -> None:
         """Durably record that a snapshot at `index` is about to replace the state. The entry there has
         `term`, and `membership` is in force. Blocks. Raises StorageError: fatal."""
         content = {"index": index, "term": term, "membership": encode_membership(membership).hex()}
@@ -311,7 +312,7 @@ class DataDirectory:
             raise self._unwritable(INSTALLING_NAME, error) from error
 
     def installing(self) -> tuple[LogIndex, Term, Membership] | None:
-        """Return what `note_installing` wrote, or None after `forget_installing`. Raises CorruptIdentity,
+        """Return what `record_installing` wrote, or None after `clear_installing`. Raises CorruptIdentity,
         StorageError."""
         path = f"{self.path}/{INSTALLING_NAME}"
         try:
@@ -328,12 +329,12 @@ class DataDirectory:
         except (KeyError, TypeError, ValueError) as error:
             raise CorruptIdentity(path, f"a field is missing or wrong ({error})") from None
 
-    def forget_installing(self) -> None:
+    def clear_installing(self) -> None:
         """Remove installing.json: the log now matches the state, or the state was not replaced. Blocks.
         Raises StorageError."""
         self._remove(INSTALLING_NAME)
 
-    def note_removed(self) -> None:
+    def record_removed(self) -> None:
         """Durably record that the cluster has removed this member. Later starts find `is_removed`. Blocks.
         Raises StorageError: fatal."""
         if self.is_removed:
@@ -398,10 +399,10 @@ class DataDirectory:
 
 class DirectoryLock:
     """An flock on a file. It is released when the process exits, for whatever reason. A child that forks
-    without exec shares it, which a running node prevents."""
+    without exec shares it, which a running node prevents. Construction raises OSError, or DataDirectoryLocked
+    with the holder's process id if that can be read."""
 
     def __init__(self, path: str) -> None:
-        """Raises DataDirectoryLocked with the holder's process id, if it can be read; OSError."""
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -483,14 +484,14 @@ def _identity(
         identity = _make_identity(disk, path, cluster_id, node_id, members, is_joining, make_incarnation)
         return identity, dict(members), is_joining
     identity, known_members, is_joined = _decode_identity(content, file)
-    for what, found, asked in (
+    for label, found, expected in (
         ("cluster", identity.cluster_id, cluster_id),
         ("node", identity.node_id, node_id),
     ):
-        if asked is not None and found != asked:
+        if expected is not None and found != expected:
             raise WrongIdentity(
-                f"{file} says that this is the data of {what} {found:x}, but {what} {asked:x} was asked for. "
-                f"What to do: give each node its own data directory, and the initial cluster that it was "
+                f"{file} says that this is the data of {label} {found:x}, but {label} {expected:x} was asked "
+                "for. What to do: give each node its own data directory, and the initial cluster that it was "
                 f"first started with; if this node was removed and added under a new id, {REPLACE_MEMBER}"
             )
     return identity, known_members, is_joined
@@ -528,7 +529,7 @@ def _make_identity(
 def _decode_identity(
     content: dict[str, Any], file: str
 ) -> tuple[Identity, dict[NodeId, InitialMember], bool]:
-    """Raises CorruptIdentity."""
+    """Parse the content of identity.json. Raises CorruptIdentity."""
     try:
         return _decode_fields(content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:

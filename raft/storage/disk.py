@@ -26,11 +26,9 @@ class File(Protocol):
 
     def write_at(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`. The file grows if necessary."""
-        ...
 
     def read_at(self, length: int, offset: int) -> bytes:
         """Return `length` bytes from `offset`, or fewer at the end of the file."""
-        ...
 
     def size(self) -> int: ...
 
@@ -39,11 +37,9 @@ class File(Protocol):
     def allocate(self, size: int) -> bool:
         """Extend the file to `size` with reserved blocks that read as zeros, without writing them. Return
         False if the system cannot do that."""
-        ...
 
     def sync_data(self) -> None:
         """Make content and size durable (fdatasync), but not the file's name."""
-        ...
 
     def close(self) -> None: ...
 
@@ -57,7 +53,6 @@ class Disk(Protocol):
 
     def open(self, path: str, *, create: bool = False) -> File:
         """Open for reading and writing. Raises FileNotFoundError unless `create`."""
-        ...
 
     def exists(self, path: str) -> bool: ...
 
@@ -65,21 +60,17 @@ class Disk(Protocol):
 
     def make_directory(self, path: str) -> None:
         """Create one directory with mode 0700. No error if it exists."""
-        ...
 
     def rename(self, source: str, target: str) -> None:
         """Rename a file atomically, replacing `target`. Durable only after sync_directory."""
-        ...
 
     def unlink(self, path: str) -> None: ...
 
     def sync_directory(self, path: str) -> None:
         """Make created, renamed and removed names in a directory durable (fsync)."""
-        ...
 
     def free_bytes(self, path: str) -> int:
         """Return the free space on the file system of `path`."""
-        ...
 
 
 def write_file(disk: Disk, path: str, data: bytes) -> None:

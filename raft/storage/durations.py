@@ -20,8 +20,8 @@ class LatestDurations(deque[float]):
         super().__init__(durations_s, maxlen)  # copy and pickle pass these arguments
 
     @property
-    def lately_s(self) -> float:
-        """The shortest of them, so that a single slow one does not count. 0 if there were too few."""
+    def recent_min_s(self) -> float:
+        """The shortest recent duration, so that a single slow one does not count. 0 if there were too few."""
         latest_s = tuple(self)
         return min(latest_s) if len(latest_s) == _LATEST else 0.0
 
@@ -45,7 +45,7 @@ class Durations:
         self._latest_s.append(duration_s)
 
     @property
-    def lately_s(self) -> float:
+    def recent_min_s(self) -> float:
         """The shortest of the last few durations, so that a single slow one does not count. 0 if there were
         too few."""
-        return self._latest_s.lately_s
+        return self._latest_s.recent_min_s

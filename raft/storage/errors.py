@@ -92,15 +92,15 @@ class IncarnationMismatch(RaftError):
     """A peer has a different data directory from the one known under its id. The peer is refused; this node
     is healthy. A wiped disk has forgotten its votes (known bug 47)."""
 
-    def __init__(self, node_id: int, known: int, given: int) -> None:
+    def __init__(self, node_id: int, known: int, presented: int) -> None:
         super().__init__(
-            f"member {node_id:x} has a data directory with the incarnation {given:016x}, but it is known "
+            f"member {node_id:x} has a data directory with the incarnation {presented:016x}, but it is known "
             f"with {known:016x}: its disk was wiped or replaced. What to do: remove the member and add it "
             f"again as a new one; its votes and acknowledgements are gone with the old disk"
         )
         self.node_id = node_id
         self.known = known
-        self.given = given
+        self.presented = presented
 
 
 class TooManyPeers(RaftError):

@@ -51,7 +51,7 @@ class Mark(NamedTuple):
 
 
 class HighWater:
-    """The open file. For one thread at a time."""
+    """The open high-water file. Not thread-safe."""
 
     def __init__(self, file: File, path: str, mark: Mark, sequence: int) -> None:
         self._file = file

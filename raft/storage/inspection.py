@@ -76,7 +76,7 @@ class Finding(NamedTuple):
     """What was found and what was expected, in human-readable form."""
 
 
-class EntryFacts(NamedTuple):
+class EntryInfo(NamedTuple):
     """An entry as it was written, without its value."""
 
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
@@ -92,7 +92,7 @@ class EntryFacts(NamedTuple):
 
 
 @dataclass(slots=True)
-class SegmentFacts:
+class SegmentInfo:
     """One segment file, up to the first break in its checksum chain."""
 
     path: str
@@ -119,7 +119,7 @@ class SegmentFacts:
         return not self.written_bytes
 
 
-class BeginningFacts(NamedTuple):
+class TruncationInfo(NamedTuple):
     """A record that moved the beginning of the log, and where it is."""
 
     path: str
@@ -145,8 +145,8 @@ class Inspection:
     installing: tuple[LogIndex, Term, Membership] | None = None
     """The snapshot that was replacing the state when the node ended."""
     high_water: Mark | None = None
-    segments: list[SegmentFacts] = field(default_factory=list)
-    beginnings: list[BeginningFacts] = field(default_factory=list)
+    segments: list[SegmentInfo] = field(default_factory=list)
+    beginnings: list[TruncationInfo] = field(default_factory=list)
     hard_state: HardState | None = None
     """The last one that could be read, even if the log is damaged after it."""
     scan: LogScan | None = None
@@ -164,31 +164,31 @@ class Inspection:
 
     def entries(
         self, first: LogIndex = 0, last: LogIndex | None = None, *, disk: Disk | None = None
-    ) -> Iterator[EntryFacts]:
+    ) -> Iterator[EntryInfo]:
         """Yield the entries from `first` to `last` in the order in which they were written. This includes
         replaced and dropped ones whose records still exist. Raises OSError."""
-        return (facts for facts, _ in self.entries_with_data(first, last, disk=disk))
+        return (info for info, _ in self.entries_with_data(first, last, disk=disk))
 
     def entries_with_data(
         self, first: LogIndex = 0, last: LogIndex | None = None, *, disk: Disk | None = None
-    ) -> Iterator[tuple[EntryFacts, bytes]]:
+    ) -> Iterator[tuple[EntryInfo, bytes]]:
         """Like `entries`, with the data of each. Callers must not show the values in it."""
         disk = disk or ReadOnlyDisk()
-        for facts in self.segments:
-            if not facts.first_index or facts.last_index < first or (last and facts.first_index > last):
+        for info in self.segments:
+            if not info.first_index or info.last_index < first or (last and info.first_index > last):
                 continue
-            with _Segment(disk, facts.path) as segment:
+            with _Segment(disk, info.path) as segment:
                 for offset, record in segment.records():
-                    if offset >= facts.whole_bytes:
+                    if offset >= info.whole_bytes:
                         break
                     if record.type != RecordType.ENTRIES:
                         continue
                     for index, term, kind, data in decode_entries(bytes(record.payload)):
                         if index >= first and (last is None or index <= last):
-                            place = (facts.generation, offset)
+                            place = (info.generation, offset)
                             name = EntryKind(kind).name.lower()
                             is_current = self._is_current(index, *place)
-                            yield EntryFacts(index, term, name, len(data), *place, is_current), data
+                            yield EntryInfo(index, term, name, len(data), *place, is_current), data
 
     def _is_current(self, index: LogIndex, generation: int, offset: int) -> bool | None:
         if self.scan is None:
@@ -241,7 +241,9 @@ def inspect_directory(path: str, *, disk: Disk | None = None, holder: int | None
     found = Inspection(path, holder)
     attempts = SCANS_MAX if holder is not None else 1
     for step, where in ((_inspect_directory, path), (_check_log, f"{path}/log")):
-        fault, is_settled = _settled(partial(_fault_of, partial(step, disk, found), where), attempts)
+        fault, is_settled = _scan_until_stable(
+            partial(_finding_of, partial(step, disk, found), where), attempts
+        )
         if fault is not None:
             found.findings.append(fault)
             found.worsen(Verdict.DAMAGED if is_settled else Verdict.UNKNOWN)
@@ -269,18 +271,18 @@ def _holder(path: str) -> int | None:
     return None
 
 
-def _settled(look: Callable[[], Finding | None], attempts: int) -> tuple[Finding | None, bool]:
+def _scan_until_stable(scan_once: Callable[[], Finding | None], attempts: int) -> tuple[Finding | None, bool]:
     """Scan until there is no fault, or the same fault twice. With a single attempt, once is enough. Return
     the last result, and whether it is conclusive."""
-    fault = look()
+    fault = scan_once()
     for _ in range(attempts - 1):
-        before, fault = fault, None if fault is None else look()
+        before, fault = fault, None if fault is None else scan_once()
         if fault == before:
             return fault, True
     return fault, fault is None or attempts == 1
 
 
-def _fault_of(step: Callable[[], None], where: str) -> Finding | None:
+def _finding_of(step: Callable[[], None], where: str) -> Finding | None:
     try:
         step()
     except CorruptLog as error:
@@ -298,7 +300,7 @@ def _fault_of(step: Callable[[], None], where: str) -> Finding | None:
 def _inspect_directory(disk: Disk, found: Inspection) -> None:
     log = f"{found.path}/log"
     try:
-        found.directory = DataDirectory.look_at(found.path, disk)
+        found.directory = DataDirectory.open_read_only(found.path, disk)
     except FileNotFoundError:
         if disk.exists(log) and disk.listdir(log):
             file = f"{found.path}/{IDENTITY_NAME}"
@@ -367,50 +369,50 @@ def _inspect_segments(disk: Disk, log: str, found: Inspection) -> None:
     except OSError:
         return  # already reported, if it matters
     for generation in generations:
-        facts = SegmentFacts(segment_path(log, generation), generation)
+        info = SegmentInfo(segment_path(log, generation), generation)
         try:
-            _inspect_segment(disk, facts, found)
+            _inspect_segment(disk, info, found)
         except FileNotFoundError:
             continue  # dropped meanwhile
         except (OSError, ValueError):
             # Already reported, if a start reads this segment. Show what was read up to here.
             pass
-        found.segments.append(facts)
+        found.segments.append(info)
 
 
-def _inspect_segment(disk: Disk, facts: SegmentFacts, found: Inspection) -> None:
-    """Raises OSError, ValueError."""
-    with _Segment(disk, facts.path) as segment:
-        facts.size_bytes = segment.reader.size
-        facts.written_bytes = segment.reader.last_written(0)
+def _inspect_segment(disk: Disk, info: SegmentInfo, found: Inspection) -> None:
+    """Fill in `info` from the segment's records. Raises OSError, ValueError."""
+    with _Segment(disk, info.path) as segment:
+        info.size_bytes = segment.reader.size
+        info.written_bytes = segment.reader.last_written(0)
         for offset, record in segment.records():
-            _inspect_record(record, offset, facts, found)
-            facts.records += 1
-            facts.batches += record.is_batch_end
-            facts.first_batch = facts.first_batch or record.batch
-            facts.last_batch = record.batch
-            facts.whole_bytes = record.end
-            facts.chain = record.crc
-        facts.written_bytes = max(facts.written_bytes, facts.whole_bytes)
+            _inspect_record(record, offset, info, found)
+            info.records += 1
+            info.batches += record.is_batch_end
+            info.first_batch = info.first_batch or record.batch
+            info.last_batch = record.batch
+            info.whole_bytes = record.end
+            info.chain = record.crc
+        info.written_bytes = max(info.written_bytes, info.whole_bytes)
 
 
-def _inspect_record(record: Record, offset: int, facts: SegmentFacts, found: Inspection) -> None:
-    """Raises ValueError."""
+def _inspect_record(record: Record, offset: int, info: SegmentInfo, found: Inspection) -> None:
+    """Add one record to `info` and `found`. Raises ValueError."""
     kind = record.type
     if kind == RecordType.SEGMENT_HEADER:
-        facts.header = decode_segment_header(record.payload)
+        info.header = decode_segment_header(record.payload)
     elif kind == RecordType.ENTRIES:
         # Decoding also checks the data, which is not shown.
         entries = decode_entries(bytes(record.payload))
-        facts.first_index = min(facts.first_index or entries[0].index, entries[0].index)
-        facts.last_index = max(facts.last_index, entries[-1].index)
+        info.first_index = min(info.first_index or entries[0].index, entries[0].index)
+        info.last_index = max(info.last_index, entries[-1].index)
     elif kind == RecordType.HARD_STATE and found.scan is None:
         found.hard_state = decode_hard_state(record.payload)
     elif kind == RecordType.TRUNCATED_PREFIX:
         prefix = decode_truncated_prefix(record.payload)
         found.beginnings.append(
-            BeginningFacts(
-                facts.path,
+            TruncationInfo(
+                info.path,
                 offset,
                 "compaction",
                 prefix.first_index,
@@ -421,7 +423,7 @@ def _inspect_record(record: Record, offset: int, facts: SegmentFacts, found: Ins
     elif kind == RecordType.SNAPSHOT_MARK:
         mark = decode_snapshot_mark(record.payload)
         found.beginnings.append(
-            BeginningFacts(facts.path, offset, "snapshot", mark.index + 1, mark.term, mark.dropped_through)
+            TruncationInfo(info.path, offset, "snapshot", mark.index + 1, mark.term, mark.dropped_through)
         )
 
 

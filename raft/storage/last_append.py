@@ -1,12 +1,12 @@
-"""When entries were last appended to the log. The next process on the machine reads this to tell how long the
-log has been quiet (raft/runtime/quiet_time.py).
+"""Records when entries were last appended to the log. The next process on the machine reads this to tell how
+long the log has been quiet (raft/runtime/quiet_time.py).
 
     last-append     the boot id, the member's start id, a batch number, and a time in seconds since the boot
 
 The record says that all entries of the batches up to this one had arrived by that time. It is written before
 each batch of the log, and never synced: a reboot makes it meaningless, and until then the page cache has it.
 A disk that vanishes and comes back may have the whole log but an older record. That record names an older
-batch, so it is not believed.
+batch, so it is ignored.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ def _boot_id() -> bytes:
 
 
 class LastAppend:
-    """The open file. For one thread at a time, the log's writer."""
+    """The open file last-append, which only the log's writer uses. `starts` must already include the current
+    start, and `last_batch` is the log's last. Construction raises OSError."""
 
     def __init__(self, disk: Disk, directory: str, starts: Starts, last_batch: int) -> None:
-        """`starts` must already include the current start. `last_batch` is the log's. Raises OSError."""
         self._start = starts.own
         self._boot_id = _boot_id()
         self._file = disk.open(f"{directory}/{LAST_APPEND_NAME}", create=True)

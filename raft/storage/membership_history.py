@@ -1,5 +1,4 @@
-"""Which configuration was in force at which entry of the log. The log's other entries are not needed to know
-it.
+"""Tracks which configuration was in force at each index of the log.
 
 Configurations are kept as bytes, in the form that they have on disk and in records that drop the beginning of
 the log. There are few of them, so nothing here is optimized.

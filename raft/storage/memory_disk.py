@@ -101,7 +101,7 @@ class MemoryFile:
     def _check(self, operation: Operation) -> None:
         if self._life != self._disk.life:
             raise OSError(errno.EBADF, "file was open when its disk crashed", self._inode.path)
-        self._disk.meet(operation, self._inode.path)
+        self._disk.raise_injected(operation, self._inode.path)
 
     def write_at(self, data: bytes, offset: int) -> None:
         self._check("write")
@@ -170,7 +170,7 @@ class MemoryDisk:
         if node is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-            self.meet("open", path)
+            self.raise_injected("open", path)
             node = _Inode()
             directory.volatile[name] = node
             directory.pending.append(("", name, node))
@@ -189,7 +189,7 @@ class MemoryDisk:
         directory, name = self._parent(path)
         if name in directory.volatile:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
-        self.meet("open", path)
+        self.raise_injected("open", path)
         node = _Directory()
         directory.volatile[name] = node
         directory.pending.append(("", name, node))
@@ -201,7 +201,7 @@ class MemoryDisk:
             raise OSError(errno.EXDEV, "rename between directories is not modelled", source, None, target)
         if old not in directory.volatile:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), source)
-        self.meet("rename", target)
+        self.raise_injected("rename", target)
         node = directory.volatile.pop(old)
         directory.volatile[new] = node
         directory.pending.append((old, new, node))
@@ -212,13 +212,13 @@ class MemoryDisk:
         directory, name = self._parent(path)
         if not isinstance(directory.volatile.get(name), _Inode):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-        self.meet("unlink", path)
+        self.raise_injected("unlink", path)
         del directory.volatile[name]
         directory.pending.append((name, "", None))
 
     def sync_directory(self, path: str) -> None:
         directory = self._directory(path)
-        self.meet("sync", path)
+        self.raise_injected("sync", path)
         for removed, added, node in directory.pending:
             _apply_name(directory.durable, removed, added, node)
         directory.pending.clear()
@@ -292,7 +292,7 @@ class MemoryDisk:
         """Return whether a power cut now could lose anything."""
         return _unsynced(self._root)
 
-    def meet(self, operation: Operation, path: str) -> None:
+    def raise_injected(self, operation: Operation, path: str) -> None:
         """Raise the OSError that `fail_next` injected for this call, if any. Only for this module."""
         if operation != "read":
             self.operations += 1

@@ -2,7 +2,7 @@
 
 They are written before the log is compacted, and when a snapshot replaces it. A crash leaves the terms that
 were written before. The log continues them if it still reaches back that far. If it does not, or the
-file is missing, less is known, and nothing is wrong.
+file is missing, the history is only shorter, which is safe.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ TERMS_NAME: Final = "terms.json"
 
 
 class PastTerms:
-    """The file with the terms, continued by the log."""
+    """The file with the terms, continued by the log. Construction reads the file, and raises CorruptIdentity,
+    FormatTooNew or OSError."""
 
     def __init__(self, disk: Disk, directory: str) -> None:
-        """Raises CorruptIdentity, FormatTooNew, OSError."""
         self._disk = disk
         self._directory = directory
         self._lock = Lock()

@@ -5,7 +5,7 @@ again. The first is 1. `<generation>.segment.new` is being preallocated, and
 `<generation>.segment.torn-<n>` is a copy of a torn tail that recovery truncated. Neither is part of the log.
 
 A segment is filled with zeros before it is used, so that a sync on the hot path has no file size and no block
-list to write (measured with 400-byte appends: 190 us, and 260 us for a growing file). Filling 64 MiB at once
+list to write. Filling 64 MiB at once
 would stall the writer, and on ext4 also the syncs of other files. So it happens in synced chunks while the
 writer is idle, under a temporary name. A segment under its final name always has all of its zeros.
 
@@ -33,7 +33,7 @@ _TEMPORARY_SUFFIX = ".new"
 _PIECE_BYTES = 1024 * 1024
 _ZEROS_BYTES = 64 * 1024
 """How many zeros one call writes. Linux may keep them as one folio, and goes through all blocks of a folio at
-each later write and sync there. With 2 MiB, an append of 400 bytes took 134 us of CPU time, not 77."""
+each later write and sync there. So larger writes would make each append cost more CPU time."""
 SPARE_FREE_SEGMENTS = 4
 """With less free space than this many segments, none is preallocated."""
 TORN_COPIES_MAX = 16

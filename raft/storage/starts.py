@@ -2,7 +2,7 @@
 
 Such a member has forgotten votes and acknowledgements, and cannot detect that on its own. So each start has
 an id, which is written to starts.json before any peer sees it. The other members store the last id that they
-have seen, and send it back in every handshake. A member that does not find this id in its own file was set
+have seen, and send it back in every handshake. A member that does not find this id in its own file was rolled
 back. It must not vote before it has caught up.
 
     normal --another member remembers a start that is not here--> rolled back --caught up--> normal
@@ -37,7 +37,7 @@ _NUMBER_MAX = 1 << 31
 """No start has a higher number. One that follows a corrupted id would not fit into 64 bits."""
 
 
-class _Known(NamedTuple):
+class _Content(NamedTuple):
     starts: tuple[int, ...] = ()
     """The last starts, the newest at the end."""
     settled: int = 0
@@ -50,7 +50,7 @@ class _Known(NamedTuple):
     others: tuple[tuple[NodeId, int], ...] = ()
     """The last known start of each other member."""
 
-    def with_start(self, start: int) -> _Known:
+    def with_start(self, start: int) -> _Content:
         settled = self.settled
         if len(self.starts) >= STARTS_KEPT_MAX:
             settled = max(settled, self.starts[0] >> _RANDOM_BITS)
@@ -60,7 +60,7 @@ class _Known(NamedTuple):
 class Starts:
     """The content of starts.json."""
 
-    def __init__(self, disk: Disk, directory: str, known: _Known) -> None:
+    def __init__(self, disk: Disk, directory: str, known: _Content) -> None:
         self._disk = disk
         self._directory = directory
         self._known = known
@@ -71,11 +71,11 @@ class Starts:
 
     @classmethod
     def read(cls, disk: Disk, directory: str) -> Starts:
-        """Raises CorruptIdentity, FormatTooNew, OSError."""
+        """Load starts.json. Raises CorruptIdentity, FormatTooNew, OSError."""
         try:
             content = read_json(disk, directory, STARTS_NAME)
         except FileNotFoundError:
-            return cls(disk, directory, _Known())
+            return cls(disk, directory, _Content())
         try:
             return cls(disk, directory, _decode(content))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -146,7 +146,7 @@ class Starts:
             others = {**dict(self._known.others), node_id: start}
             self._write(self._known._replace(others=tuple(sorted(others.items()))))
 
-    def _write(self, known: _Known) -> None:
+    def _write(self, known: _Content) -> None:
         content = {
             "starts": [f"{start:x}" for start in known.starts],
             "settled": known.settled,
@@ -158,10 +158,10 @@ class Starts:
         self._known = known
 
 
-def _decode(content: dict[str, Any]) -> _Known:
+def _decode(content: dict[str, Any]) -> _Content:
     numbers = (content["settled"], content["lost"], *content["place"])
     if not all(isinstance(number, int) and number >= 0 for number in numbers):
         raise ValueError("a number is invalid")
     starts = tuple(int(start, 16) for start in content["starts"])
     others = tuple((int(node_id, 16), int(start, 16)) for node_id, start in content["others"].items())
-    return _Known(starts, content["settled"], content["lost"], tuple(content["place"]), others)
+    return _Content(starts, content["settled"], content["lost"], tuple(content["place"]), others)

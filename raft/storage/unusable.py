@@ -1,4 +1,4 @@
-"""A data directory that no member can start from: how to lock it, and what it still says about its owner."""
+"""Locks a data directory that no member can start from, and finds out which member it belonged to."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raft.storage.record import Identity
 from raft.storage.starts import STARTS_NAME
 
 DAMAGE_ERRORS: Final = (CorruptLog, MissingSegment, LostDurableData, CorruptIdentity)
-"""These mean that bytes have changed or are gone. Other storage errors mean that the disk fails, that files
+"""The errors that mean corrupt or missing data. Other storage errors mean that the disk fails, that files
 were mixed up, or that a later release wrote them, and a new data directory is no remedy for that."""
 
 MEMBER_FILES: Final = (
@@ -41,8 +41,8 @@ MEMBER_FILES: Final = (
     "state",
     "log",
 )
-"""All that a data directory holds of its member. If they are moved away in this order, no release starts from
-what is left halfway: a log without an identity is refused."""
+"""The member's files in a data directory. If they are moved away in this order, no release starts from a
+partly moved directory: a log without an identity is refused."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class Owner:
 
     identity: Identity
     incarnations: Mapping[NodeId, int]
-    """Those of the peers that it has met; empty if their file is damaged."""
+    """The incarnations of the peers that it knows; empty if their file is damaged."""
     founder_urls: tuple[str, ...] = ()
     is_damaged: bool = False
     """Whether an inspection finds damage that prevents a start. A file that it cannot open is not damaged."""

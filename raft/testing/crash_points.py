@@ -77,7 +77,7 @@ def _line_of(frame: FrameType) -> str:
 
 
 def check_crash_points(factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:
-    """Raises Violation. Works in new directories under `root`."""
+    """Restart a machine from each crash point, in new directories under `root`. Raises Violation."""
     log = log[:ENTRIES_MAX]
     for number, (content, line) in enumerate(_record(factory, log, root / "killed").items()):
         directory = root / f"killed-{number}"
@@ -89,7 +89,7 @@ def check_crash_points(factory: Factory, digest: Digest | None, log: Sequence[Ap
                 (directory / path).write_bytes(data)
         try:
             with closing(make_machine(factory, directory)) as machine:
-                fault = "" if getattr(machine, "is_lost", False) else _resume(machine, digest, log)
+                fault = None if getattr(machine, "is_lost", False) else _resume(machine, digest, log)
         except Exception as error:
             raise Violation(
                 "writes_are_atomic", f"after a kill at {line}, a restart raises {error!r}"
@@ -117,14 +117,14 @@ def _record(factory: Factory, log: Sequence[Applied], directory: Path) -> dict[_
     return recorder.contents
 
 
-def _resume(machine: StateMachine, digest: Digest | None, log: Sequence[Applied]) -> str:
-    """Apply the rest of the log. Return the first difference from the reference, or an empty string."""
+def _resume(machine: StateMachine, digest: Digest | None, log: Sequence[Applied]) -> str | None:
+    """Apply the rest of the log. Return the first difference from the reference, if there is one."""
     for entry in log[machine.applied_index :]:
         if (result := _apply(machine, entry)) != entry.result:
             return f"the result at {entry.index} is {result}, but the log gives {entry.result}"
         if (state := describe(state_of(machine, digest))) != entry.state:
             return f"the state at {entry.index} is {state}, but the log gives {entry.state}"
-    return ""
+    return None
 
 
 def _apply(machine: StateMachine, entry: Applied) -> str:

@@ -15,124 +15,130 @@ from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, TypeAlias
 
-Named: TypeAlias = dict[str, Any]
-"""What JSON can carry."""
+Serialized: TypeAlias = dict[str, Any]
+"""The serialized form of an object, which JSON can represent."""
 
 MAIN: Final = "__main__"
 MAIN_ELSEWHERE: Final = "__mp_main__"
-"""As `multiprocessing` calls the main program in its other processes."""
+"""The name under which `multiprocessing` imports the main module in a child process."""
 
 
 _COLLECTIONS: Final = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 
 
-class CannotBeNamed(Exception):
+class NotSerializable(Exception):
     """Another process could not find the object. The message says which one."""
 
 
-class EnoughImported(BaseException):
-    """Ends the import of a program that would begin its work now. No `except Exception` holds it up."""
+class AbortImport(BaseException):
+    """Aborts the import of a program that is about to begin its work. `except Exception` does not catch
+    it."""
 
 
-def name(value: Any) -> Named:
-    """Return what `find` needs to get the same function, class, module or plain value in another process.
-    Raises CannotBeNamed."""
+def serialize(value: Any) -> Serialized:
+    """Serialize a reference to a function, class or module, or a plain value, for another process.
+    Raises NotSerializable."""
     if value is None or isinstance(value, str | int | float | bool):
         return {"value": value}
     if isinstance(value, bytes):
         return {"bytes": value.hex()}
     if type(value) in _COLLECTIONS.values():
-        return {"collection": type(value).__name__, "members": [name(member) for member in value]}
+        return {"collection": type(value).__name__, "members": [serialize(member) for member in value]}
     if type(value) is dict:
-        return {"dict": [[name(key), name(member)] for key, member in value.items()]}
+        return {"dict": [[serialize(key), serialize(member)] for key, member in value.items()]}
     if isinstance(value, ModuleType):
-        return {"module": _name_module(value.__name__)}
+        return {"module": _serialize_module(value.__name__)}
     if isinstance(value, MethodType):
-        return {"method": value.__name__, "of": name(value.__self__)}
+        return {"method": value.__name__, "of": serialize(value.__self__)}
     if isinstance(value, partial):
-        return {"partial": name(value.func), "members": name(value.args), "keywords": name(value.keywords)}
+        return {
+            "partial": serialize(value.func),
+            "members": serialize(value.args),
+            "keywords": serialize(value.keywords),
+        }
     if isinstance(value, type | FunctionType | BuiltinFunctionType):
-        module = _name_module(value.__module__)
+        module = _serialize_module(value.__module__)
         if _attribute(sys.modules[value.__module__], value.__qualname__) is value:
             return {"module": module, "attribute": value.__qualname__}
         if isinstance(value, FunctionType):
-            return {"module": module, **_name_code(value)}
+            return {"module": module, **_serialize_code(value)}
     if isinstance(value, type | FunctionType):
-        raise CannotBeNamed(f"{value.__qualname__} is not defined at module level")
+        raise NotSerializable(f"{value.__qualname__} is not defined at module level")
     if type(value).__module__ in sys.builtin_module_names or not hasattr(value, "__dict__"):
-        raise CannotBeNamed(f"it uses an object of type {type(value).__name__}")
-    return {"object": name(type(value)), "attributes": name(vars(value))}
+        raise NotSerializable(f"it uses an object of type {type(value).__name__}")
+    return {"object": serialize(type(value)), "attributes": serialize(vars(value))}
 
 
-def _name_module(module: str) -> list[str]:
+def _serialize_module(module: str) -> list[str]:
     found = sys.modules.get(module)
     file = "" if module in sys.builtin_module_names else getattr(found, "__file__", None)
     if found is None or file is None:
-        raise CannotBeNamed(f"the module {module} has no file")
+        raise NotSerializable(f"the module {module} has no file")
     spec = found.__spec__
     return [spec.name if module == MAIN and spec is not None else module, file]
 
 
-def _name_code(function: FunctionType) -> Named:
+def _serialize_code(function: FunctionType) -> Serialized:
     code = function.__code__
     cells = [cell.cell_contents for cell in function.__closure__ or ()]
     return {
-        "code": _place(code),
+        "code": _location(code),
         "columns": _columns(code),
-        "cells": [name(value) for value in cells],
-        "defaults": [name(value) for value in function.__defaults__ or ()],
-        "keywords": {key: name(value) for key, value in (function.__kwdefaults__ or {}).items()},
+        "cells": [serialize(value) for value in cells],
+        "defaults": [serialize(value) for value in function.__defaults__ or ()],
+        "keywords": {key: serialize(value) for key, value in (function.__kwdefaults__ or {}).items()},
     }
 
 
-def _place(code: CodeType) -> list[object]:
+def _location(code: CodeType) -> list[object]:
     return [code.co_qualname, code.co_firstlineno]
 
 
 def _columns(code: CodeType) -> list[list[int | None]]:
-    """Tells apart what begins in the same line."""
+    """Return the source positions, which distinguish functions that begin in the same line."""
     return [list(position) for position in code.co_positions()]
 
 
-def find(named: Named) -> Any:
-    """Return what `name` was given. Raises CannotBeNamed, and whatever the import of its module raises."""
-    match named:
+def deserialize(serialized: Serialized) -> Any:
+    """Load the object that `serialize` was given. Raises NotSerializable, and whatever the import of its
+    module raises."""
+    match serialized:
         case {"value": value}:
             return value
         case {"bytes": value}:
             return bytes.fromhex(value)
         case {"collection": kind, "members": members}:
-            return _COLLECTIONS[kind](map(find, members))
+            return _COLLECTIONS[kind](map(deserialize, members))
         case {"dict": members}:
-            return {find(key): find(member) for key, member in members}
+            return {deserialize(key): deserialize(member) for key, member in members}
         case {"method": method, "of": owner}:
-            return getattr(find(owner), method)
+            return getattr(deserialize(owner), method)
         case {"partial": function, "members": members, "keywords": keywords}:
-            return partial(find(function), *find(members), **find(keywords))
+            return partial(deserialize(function), *deserialize(members), **deserialize(keywords))
         case {"object": kind, "attributes": attributes}:
-            kind = find(kind)
+            kind = deserialize(kind)
             made = kind.__new__(kind)
-            vars(made).update(find(attributes))
+            vars(made).update(deserialize(attributes))
             return made
-    module = _import(*named["module"])
-    if "attribute" in named:
-        found = _attribute(module, named["attribute"])
+    module = _import(*serialized["module"])
+    if "attribute" in serialized:
+        found = _attribute(module, serialized["attribute"])
         if found is None:
-            raise CannotBeNamed(f"{named['attribute']} is not in {module.__name__}")
+            raise NotSerializable(f"{serialized['attribute']} is not in {module.__name__}")
         return found
-    return _find_code(named, module) if "code" in named else module
+    return _find_code(serialized, module) if "code" in serialized else module
 
 
-def _find_code(named: Named, module: ModuleType) -> FunctionType:
-    whole = SourceFileLoader(*named["module"]).get_code(named["module"][0])
-    codes = [code for code in _codes(whole) if _place(code) == named["code"]] if whole else []
-    same = [code for code in codes if _columns(code) == named["columns"]]
+def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
+    whole = SourceFileLoader(*serialized["module"]).get_code(serialized["module"][0])
+    codes = [code for code in _codes(whole) if _location(code) == serialized["code"]] if whole else []
+    same = [code for code in codes if _columns(code) == serialized["columns"]]
     if not same and len(codes) != 1:
-        raise CannotBeNamed(f"{named['code'][0]} is not found in {module.__name__}")
-    cells = tuple(CellType(find(value)) for value in named["cells"])
-    defaults = tuple(find(value) for value in named["defaults"])
+        raise NotSerializable(f"{serialized['code'][0]} is not found in {module.__name__}")
+    cells = tuple(CellType(deserialize(value)) for value in serialized["cells"])
+    defaults = tuple(deserialize(value) for value in serialized["defaults"])
     function = FunctionType((same or codes)[0], vars(module), None, defaults, cells)
-    function.__kwdefaults__ = {key: find(value) for key, value in named["keywords"].items()}
+    function.__kwdefaults__ = {key: deserialize(value) for key, value in serialized["keywords"].items()}
     return function
 
 
@@ -161,9 +167,9 @@ def _import(module: str, file: str) -> ModuleType:
     if spec is None:
         spec = spec_from_file_location(module, file)
     if spec is None or spec.loader is None:
-        raise CannotBeNamed(f"{file} cannot be imported")
+        raise NotSerializable(f"{file} cannot be imported")
     if module not in sys.modules:
         sys.modules[module] = module_from_spec(spec)
-        with suppress(EnoughImported):
+        with suppress(AbortImport):
             spec.loader.exec_module(sys.modules[module])
     return sys.modules[module]

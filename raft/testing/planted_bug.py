@@ -14,12 +14,12 @@ from raft.runtime.node import Node
 from raft.testing.faults.profile import Profile
 
 Conditions: TypeAlias = Callable[[Profile, Random], Profile]
-"""Changes a seed's profile so that the run often meets what a rare bug needs."""
+"""Adjusts a seed's profile so that the conditions for a rare bug occur often."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlantedBug:
-    """A subclass with one mistake in place of the node, or of a class of the core."""
+    """A mutation: a subclass with one bug, which replaces the node or a class of the core."""
 
     name: str
     raft: type[Raft] = Raft

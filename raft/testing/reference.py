@@ -29,7 +29,7 @@ def apply_entry(
     """Apply one entry of the log, which may have no command. Return the results, at most one."""
     commands = [Command(index, term, command)] if command is not None else []
     results = _apply(machine, commands, index)
-    check_told(machine, "the reference", index, len(commands), results)
+    check_apply_contract(machine, "the reference", index, len(commands), results)
     return results
 
 
@@ -46,15 +46,15 @@ def _apply(machine: StateMachine, commands: Sequence[Command], index: LogIndex) 
             return results
 
 
-def check_told(
-    machine: StateMachine, whose: str, index: LogIndex, count: int, results: Sequence[object]
+def check_apply_contract(
+    machine: StateMachine, owner: str, index: LogIndex, count: int, results: Sequence[object]
 ) -> None:
     """Check what every apply must do, whatever the commands are."""
     if len(results) != count:
-        raise Violation("one_result_a_command", f"{whose} returned {len(results)} results for {count}")
+        raise Violation("one_result_a_command", f"{owner} returned {len(results)} results for {count}")
     if machine.applied_index != index:
         raise Violation(
-            "applied_index_is_told", f"{whose} has applied {index} and says {machine.applied_index}"
+            "applied_index_is_told", f"{owner} has applied {index} and says {machine.applied_index}"
         )
 
 

@@ -24,19 +24,19 @@ from raft.testing import functions
 from raft.testing.reference import Digest, Factory, apply_entry, make_machine, state_of
 
 TIMEOUT_S: Final = 600.0
-"""Much longer than the same commands took before, also on a busy machine."""
+"""The limit for the replay, far more than it should take even on a busy machine."""
 
 TEXT_CHARS_MAX: Final = 200
 """Longer descriptions are cut, and end with a hash of the whole."""
 
 MODULES_WITH_TEXT: Final = frozenset({"builtins", "datetime", "decimal", "fractions", "uuid"})
-"""Their values look the same wherever they are equal."""
+"""Types whose equal values have the same representation in every process."""
 
 DAY_S: Final = 24 * 60 * 60
 
 
 class Applied(NamedTuple):
-    """An entry of the log, and what the machine of the first process made of it."""
+    """A log entry, with the result and the state that it led to in the first process."""
 
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index
     term: Term
@@ -48,18 +48,18 @@ class Applied(NamedTuple):
 
 class Difference(NamedTuple):
     seed: int
-    what: str
+    kind: str
     """ "results" or "state"."""
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index
     first: str
     second: str
 
 
-class NotRepeated(Exception):
+class ReplayUnavailable(Exception):
     """The second process could not do its work. The text says why."""
 
 
-is_second = False
+is_replay_process = False
 """Whether this is the second process."""
 
 
@@ -92,13 +92,13 @@ def _text(value: object) -> str:
 
 def repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied]]) -> Difference | None:
     """Apply the logs of `runs`, which has them by seed, in a second process. Return the first difference.
-    Raises NotRepeated."""
+    Raises ReplayUnavailable."""
     try:
-        order = {"factory": functions.name(factory), "digest": functions.name(digest), "runs": runs}
-    except functions.CannotBeNamed as error:
-        raise NotRepeated(str(error)) from None
+        order = {"factory": functions.serialize(factory), "digest": functions.serialize(digest), "runs": runs}
+    except functions.NotSerializable as error:
+        raise ReplayUnavailable(str(error)) from None
     except (RecursionError, ValueError):
-        raise NotRepeated("it uses objects that refer to each other") from None
+        raise ReplayUnavailable("it uses objects that refer to each other") from None
     with tempfile.TemporaryDirectory(prefix="raft-check-") as directory:
         Path(directory, "order.json").write_text(json.dumps(order))
         code = "from raft.testing.second_process import main; main()"
@@ -113,10 +113,10 @@ def repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            raise NotRepeated(f"it took longer than {TIMEOUT_S:g} s") from None
+            raise ReplayUnavailable(f"it took longer than {TIMEOUT_S:g} s") from None
         if done.returncode:
             lines = done.stderr.decode(errors="replace").strip().splitlines()
-            raise NotRepeated(lines[-1] if lines else f"it ended with status {done.returncode}")
+            raise ReplayUnavailable(lines[-1] if lines else f"it ended with status {done.returncode}")
         found = json.loads(Path(directory, "difference.json").read_text())
     return Difference(*found) if found else None
 
@@ -138,12 +138,12 @@ def _environment() -> dict[str, str]:
 
 
 def main() -> None:
-    global is_second
-    is_second = True
+    global is_replay_process
+    is_replay_process = True
     directory = Path(sys.argv.pop())
     order = json.loads((directory / "order.json").read_text())
     _move_clock()
-    factory, digest = functions.find(order["factory"]), functions.find(order["digest"])
+    factory, digest = functions.deserialize(order["factory"]), functions.deserialize(order["digest"])
     difference = None
     for seed, entries in order["runs"].items():
         (directory / seed).mkdir()
@@ -155,7 +155,7 @@ def main() -> None:
 
 
 def _move_clock() -> None:
-    """Let `time.time` be another day. The time zone does the same for local times."""
+    """Shift `time.time` to another day. The time zone does the same for local times."""
     now, now_ns = time.time, time.time_ns
     time.time = lambda: now() + 400 * DAY_S
     time.time_ns = lambda: now_ns() + 400 * DAY_S * 1_000_000_000

@@ -38,7 +38,8 @@ class _Kill(NamedTuple):
 
 
 def check_snapshot_steps(factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:
-    """Raises Violation, and whatever the machine raises. Works in new directories under `root`."""
+    """Restart a machine after each step of an installation, in new directories under `root`. Raises
+    Violation, and whatever the machine raises."""
     if log:
         _Installation(factory, digest, log[:ENTRIES_MAX], root).check()
 

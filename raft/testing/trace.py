@@ -37,9 +37,9 @@ def describe(message: Message) -> str:
     match message:
         case AppendEntries():
             entries = message.entries
-            what = f"entries {entries[0].index}..{entries[-1].index}" if entries else "no entries"
+            summary = f"entries {entries[0].index}..{entries[-1].index}" if entries else "no entries"
             after = f"after {message.prev_index} of term {message.prev_term}"
-            text = f"AppendEntries {after}: {what}, commit {message.commit_index}"
+            text = f"AppendEntries {after}: {summary}, commit {message.commit_index}"
         case AppendEntriesReply(rejected=True):
             hint = f"{message.hint_index} of term {message.hint_term}"
             text = f"AppendEntriesReply: not after {message.reject_index}, perhaps after {hint}"
@@ -69,8 +69,8 @@ def describe(message: Message) -> str:
         case ChangeRequest():
             text = f"ChangeRequest, request_id {message.request_id}"
         case ChangeReply():
-            what = "appended" if message.refusal is None else f"refused, {message.refusal.name}"
-            text = f"ChangeReply: request_id {message.request_id} {what}"
+            summary = "appended" if message.refusal is None else f"refused, {message.refusal.name}"
+            text = f"ChangeReply: request_id {message.request_id} {summary}"
         case StateRequest():
             text = f"StateRequest for a state at {message.index} or later"
         case _:

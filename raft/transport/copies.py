@@ -63,7 +63,8 @@ class _Member:
 
 
 class PeerProcesses:
-    """The current process of each peer."""
+    """The current process of each peer. `is_connected` returns whether there is a stream from or to a member.
+    `on_replaced` gets a member's new run id, and must end the streams of all its other processes."""
 
     def __init__(
         self,
@@ -71,8 +72,6 @@ class PeerProcesses:
         is_connected: Callable[[NodeId], bool],
         on_replaced: Callable[[NodeId, int], None],
     ) -> None:
-        """`is_connected`: whether there is a stream from or to a member. `on_replaced` gets a member's new
-        run id, and must end the streams of all its other processes."""
         self._identify = identify
         self._is_connected = is_connected
         self._on_replaced = on_replaced
@@ -118,7 +117,7 @@ class PeerProcesses:
 
 @dataclass(frozen=True, slots=True)
 class CopyCheck:
-    """What a process needs in order to find out whether it is a copy itself. By default it never is."""
+    """The check by which a process finds out whether it is a copy itself. With the defaults it never is."""
 
     configured: Callable[[], Sequence[str]] = tuple
     """Returns this member's addresses in the configuration."""

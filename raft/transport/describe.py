@@ -224,8 +224,8 @@ def encode_describe_reply(reply: ClusterDescription | Refused) -> bytes:
         return refused.SerializeToString()
     cluster = pb.ClusterDescription(
         cluster_id=reply.cluster_id,
-        members=_members_out(reply.members),
-        initial=_members_out(reply.initial),
+        members=_encode_members(reply.members),
+        initial=_encode_members(reply.initial),
         removed=reply.removed,
         application=reply.application,
         is_founding=reply.is_founding,
@@ -237,7 +237,7 @@ def encode_describe_reply(reply: ClusterDescription | Refused) -> bytes:
 
 
 def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
-    """Raises CodecError."""
+    """Decode the reply to Describe or Join. Raises CodecError."""
     if len(data) > DESCRIPTION_BYTES_MAX:
         raise CodecError(f"a description of {len(data)} bytes; the limit is {DESCRIPTION_BYTES_MAX}")
     try:
@@ -252,8 +252,8 @@ def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
     try:
         return ClusterDescription(
             cluster_id=cluster.cluster_id,
-            members=_members_in(cluster.members),
-            initial=_members_in(cluster.initial),
+            members=_decode_members(cluster.members),
+            initial=_decode_members(cluster.initial),
             removed=tuple(cluster.removed),
             application=cluster.application,
             is_founding=cluster.is_founding,
@@ -265,7 +265,7 @@ def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
         raise CodecError(f"a bad description of a cluster: {error}") from error
 
 
-def _members_out(members: Sequence[DescribedMember]) -> list[pb.DescribedMember]:
+def _encode_members(members: Sequence[DescribedMember]) -> list[pb.DescribedMember]:
     return [
         pb.DescribedMember(
             node_id=member.node_id,
@@ -277,7 +277,7 @@ def _members_out(members: Sequence[DescribedMember]) -> list[pb.DescribedMember]
     ]
 
 
-def _members_in(members: Iterable[pb.DescribedMember]) -> tuple[DescribedMember, ...]:
+def _decode_members(members: Iterable[pb.DescribedMember]) -> tuple[DescribedMember, ...]:
     return tuple(
         [DescribedMember(x.node_id, tuple(x.peer_urls), x.is_learner, x.incarnation) for x in members]
     )

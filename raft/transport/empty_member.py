@@ -1,4 +1,4 @@
-"""The peer port and the calls of a member that has no identity yet."""
+"""The transport of a member that has no identity yet: it serves the peer port, and calls its peers."""
 
 from __future__ import annotations
 

@@ -188,10 +188,9 @@ def _size_bytes(item: Message | None) -> int:
 
 class FaultyTransport:
     """A Transport that wraps another one and injects faults: cut links, delays and message loss. Without
-    rules, everything passes unchanged."""
+    rules, everything passes unchanged. `source` decides which messages are lost."""
 
     def __init__(self, inner: Transport, source: random.Random) -> None:
-        """`source` decides which messages are lost."""
         self.fault_stats = LinkFaultStats()
         self._inner = inner
         self._source = source
@@ -474,6 +473,10 @@ class FaultyPipe:
     left off. With a delay, one frame at a time is in flight in each direction.
 
     What had arrived when a fault broke the pipe is lost with it.
+
+    `outward` and `inward` return the current rules. `gives_up_sends` says whether a cut of the link may
+    cancel a send. It must not on the side that was dialled: gRPC would then send no status. There a waiting
+    send ends with the connection.
     """
 
     def __init__(
@@ -486,9 +489,6 @@ class FaultyPipe:
         *,
         gives_up_sends: bool,
     ) -> None:
-        """`outward` and `inward` return the current rules. `gives_up_sends` says whether a cut of the link
-        may cancel a send. It must not on the side that was dialled: gRPC would then send no status. There a
-        waiting send ends with the connection."""
         self.peer = peer
         self.is_broken = False
         self._inner = inner

@@ -2,7 +2,7 @@
 
 After the handshake, each gRPC message is a frame of the pipe. An empty one marks the end of its sender's
 data. gRPC's own end of a stream is not sufficient. A server that reads sees the same end whether the client
-has ended the stream or was killed (in 93 of 100 cases, before anything else shows it). And a client that
+has ended the stream or was killed, usually before anything else shows it. And a client that
 writes after the end of the call loses what the server said before, and also its status.
 
 So each end has a reader, which takes frames while there is room (Inbox) and notices the end at once. Beyond
@@ -45,8 +45,8 @@ GRPC_ERRORS: Final = (ngrpc.RpcError, ngrpc.BaseError, asyncio.InvalidStateError
 
 
 class GrpcPipe:
-    """One end, after the handshake. `stream` is the call on the dialling side, and the context on the
-    other."""
+    """One end of a pipe, after the handshake. `stream` is the gRPC call at the client, and the context at the
+    server."""
 
     def __init__(self, stream: Call | Context, name: str) -> None:
         self._stream = stream
@@ -163,7 +163,6 @@ class PipeDialler:
 
     @asynccontextmanager
     async def open(self, peer: Peer, handler: TransportHandler) -> AsyncIterator[Pipe]:
-        """See Transport.open_pipe."""
         if self._stopped:
             raise PipeBroken(f"no pipe to {peer}: {STOPPED}")
         turn = self._address_turns.get(peer.node_id, 0)

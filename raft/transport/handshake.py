@@ -90,8 +90,7 @@ should not be durable, or should be limited separately, so that it cannot displa
 
 
 class StartMemory:
-    """What members remember about each other's starts (raft/storage/starts.py). This base class remembers
-    nothing."""
+    """Stores the start ids that members exchange (raft/storage/starts.py). This base class stores nothing."""
 
     @property
     def own(self) -> int:
@@ -115,7 +114,7 @@ class StreamFailed(Exception):
     """A stream could not be opened, or has ended. The text is for the log."""
 
 
-class OtherDisk(StreamFailed):
+class WrongIncarnation(StreamFailed):
     """The peer has a different data directory from the one known under its id."""
 
 
@@ -123,7 +122,7 @@ class OtherFounding(StreamFailed):
     """The peer belongs to another cluster with the same id."""
 
 
-class TakenForCopy(StreamFailed):
+class RefusedAsCopy(StreamFailed):
     """The peer says that another process is this member."""
 
 
@@ -169,7 +168,7 @@ class Handshaker:
         if reply.refusal:
             raise _error_of(reply, peer, address)
         if not self._check_peer(peer.node_id, reply.incarnation):
-            raise OtherDisk(f"{address}: {OTHER_DISK}")
+            raise WrongIncarnation(f"{address}: {OTHER_DISK}")
         self._starts.peer_remembers(reply.receiver_start)
         if reply.start:
             self._starts.remember(peer.node_id, reply.start)
@@ -231,7 +230,7 @@ def _error_of(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
                 "directory aside, and add it as a new member"
             )
         case pb.REFUSAL_COPY:
-            return TakenForCopy(text)
+            return RefusedAsCopy(text)
         case pb.REFUSAL_CLUSTER_ID:
             return StreamFailed(text + _OTHER_CLUSTER)
     return StreamFailed(text)
@@ -260,7 +259,7 @@ async def read_handshake(context: Context, timeout_s: float) -> codec.Handshake:
 
 class Admission:
     """Decides whether the member that a handshake names may open a stream. Whether the sender is that member,
-    or a copy of it, is decided afterwards (copies.py)."""
+    or a copy of it, is decided afterwards (copies.py). `outdated` is `TransportOptions.outdated`."""
 
     def __init__(
         self,
@@ -271,7 +270,6 @@ class Admission:
         founding: Callable[[], int] = lambda: 0,
         outdated: Container[NodeId] = (),
     ) -> None:
-        """`outdated` is that of TransportOptions."""
         self._own = own
         self._outdated = outdated
         self._unlisted = unlisted
@@ -280,7 +278,7 @@ class Admission:
         self.peers = {peer.node_id: peer for peer in peers}
         self.removed: frozenset[NodeId] = frozenset()
 
-    def misdirection(self, hello: codec.Handshake) -> HandshakeReply | None:
+    def check_destination(self, hello: codec.Handshake) -> HandshakeReply | None:
         """Return the refusal for a handshake that is not meant for this member. Raises StorageError."""
         own = self._own
         if hello.protocol_version != codec.PROTOCOL_VERSION:
@@ -301,8 +299,8 @@ class Admission:
 
     def refusal(self, hello: codec.Handshake) -> HandshakeReply | None:
         """Return the refusal for `hello`, or None if it is accepted. Raises StorageError."""
-        if misdirection := self.misdirection(hello):
-            return misdirection
+        if check_destination := self.check_destination(hello):
+            return check_destination
         if hello.sender in self.removed:
             return HandshakeReply(pb.REFUSAL_REMOVED, f"{hello.sender:x} was removed from the cluster")
         if hello.sender not in self.peers:

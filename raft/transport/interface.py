@@ -47,12 +47,10 @@ class Transport(Protocol):
 
     async def start(self, handler: TransportHandler) -> None:
         """Listen and dial. Raises ListenError. Called once."""
-        ...
 
     def send(self, messages: Sequence[Message]) -> None:
         """Queue each message for its `to`. Never blocks and never raises. Messages that cannot be sent are
         dropped and counted, and later reported by on_unsent or on_unreachable, but not during this call."""
-        ...
 
     def set_peers(self, peers: Sequence[Peer], removed: Collection[NodeId]) -> None:
         """Set the other members, and the ids that are told that they were removed. Call this whenever either
@@ -60,23 +58,19 @@ class Transport(Protocol):
 
         New peers are dialled. A peer with changed addresses is dialled again; messages that waited for it are
         lost and reported. All streams and pipes of former peers end."""
-        ...
 
     def connected(self) -> frozenset[NodeId]:
         """Return the peers, listed or not, to which there is a stream now."""
-        ...
 
     def open_pipe(self, node_id: NodeId) -> AbstractAsyncContextManager[Pipe]:
         """Dial `node_id` and perform the same handshake as for messages, with the same refusals. The pipe
         ends with the block, which then waits a few seconds at most for the other end, so that the last frames
         arrive. An error in the block breaks the pipe. Raises PipeBroken, also if the member is unknown, or if
         too many pipes from this member are open there."""
-        ...
 
     async def stop(self) -> None:
         """Stop listening, end every stream and pipe, and leave no task behind. May be called without
         `start`."""
-        ...
 
 
 class TransportHandler(Protocol):
@@ -86,41 +80,33 @@ class TransportHandler(Protocol):
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Take messages for this member. Those of one sender are in the order in which it sent them, except
         for heartbeats and their replies. This may call the transport's `send` and `set_peers`."""
-        ...
 
     def on_unsent(self, messages: Sequence[Message]) -> None:
-        """These messages were definitely not sent. Only Propose and ChangeRequest are reported, so
+        """Handle messages that were definitely not sent. Only Propose and ChangeRequest are reported, so
         that they can be retried immediately. Otherwise a retry would not be safe before a higher term."""
-        ...
 
     def on_unreachable(self, node_id: NodeId) -> None:
         """Messages to `node_id` may have been lost, although the core considers them sent."""
-        ...
 
     def on_refused(self, node_id: NodeId) -> None:
         """The process of `node_id` is most likely gone: the stream to it has ended, its port refuses
         connections, and it has no stream to this member. This is no proof, since a firewall may refuse in its
         place. Called once for each end of a stream, after all messages of it that have arrived."""
-        ...
 
     def on_fatal(self, error: RaftError) -> None:
-        """This node must stop."""
-        ...
+        """Stop the node because of a fatal error."""
 
     def on_greeted(self, node_id: NodeId, incarnation: int) -> None:
         """A handshake with `node_id` has succeeded, no matter who dialled. `incarnation` is that of its data
         directory. Called for each new stream and pipe, also of unlisted peers."""
-        ...
 
     def describe_cluster(self) -> ClusterDescription | None:
         """Return what this member knows about its cluster, for a new member that wants to join, or None if it
         knows nothing yet. The call is unauthenticated and can come at any time, so this must be cheap."""
-        ...
 
     async def serve_pipe(self, node_id: NodeId, pipe: Pipe) -> None:
         """Serve a pipe that `node_id` has opened to this member. The pipe ends when this returns. If it
         raises or is cancelled, the other end gets PipeBroken. It is cancelled when the other end is gone."""
-        ...
 
 
 class Pipe(Protocol):
@@ -136,12 +122,10 @@ class Pipe(Protocol):
         """Send a frame, and return when there is room for the next. Raises PipeBroken. If the other end has
         ended normally, that happens only after its last frames were received; until then, sent frames are
         dropped. Cancelling this breaks the pipe."""
-        ...
 
     async def receive(self) -> bytes | None:
         """Return the next frame, or None if the other end has ended normally. Raises PipeBroken. Cancelling
         this loses no frame."""
-        ...
 
 
 @dataclass(slots=True)
@@ -157,7 +141,6 @@ class TransportStats:
     frames_sent: int = 0
     messages_sent: int = 0
     bytes_sent: int = 0
-    frames_received: int = 0
     messages_received: int = 0
     bytes_received: int = 0
     dropped_no_stream: int = 0
@@ -213,7 +196,7 @@ class ClusterDescription:
     leader: NodeId = field(default=NO_NODE, compare=False)
     """The leader, as far as the answering member knows."""
     applied_index: int = field(default=0, compare=False)
-    """That of the answering member."""
+    """The applied index of the answering member."""
     state_bytes: int = field(default=0, compare=False)
     """The size of that member's state on disk (`Node.report_state_bytes`); 0 if it is not known."""
 
@@ -251,11 +234,11 @@ class JoinRequest:
     name: str
     peer_urls: tuple[str, ...]
     incarnation: int
-    """That of the data directory which it will create."""
+    """The incarnation of the data directory that it will create."""
     labels: Labels | None = None
-    """Those that it will give itself; None if it keeps those that it gets."""
+    """The labels that it will set for itself; None if it keeps those that it inherits."""
     token_digest: int = 0
-    """Stands for its cluster token; 0 if it names none."""
+    """A hash of its cluster token; 0 if it has none."""
 
 
 def _check_members(members: Sequence[DescribedMember]) -> None:

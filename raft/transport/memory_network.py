@@ -206,14 +206,14 @@ class MemoryTransport:
             asyncio.get_running_loop().call_soon(self._report, unsent, lost)
 
     def set_peers(self, peers: Sequence[Peer], removed: Collection[NodeId]) -> None:
-        """See Transport. Addresses are ignored."""
+        """Set the peers, as in Transport. Their addresses are ignored."""
         ids = frozenset([peer.node_id for peer in peers])
         if self.node_id in ids:
             raise ValueError("a member is not a peer of itself")
-        gone = (self._peers - ids) | frozenset(removed)
+        former_peers = (self._peers - ids) | frozenset(removed)
         self._peers, self._removed = ids, frozenset(removed)
         for link in self._network._links_of(self.node_id):
-            if not gone.isdisjoint(link.ends):
+            if not former_peers.isdisjoint(link.ends):
                 link.break_("it is no longer a member of this cluster")
 
     def connected(self) -> frozenset[NodeId]:

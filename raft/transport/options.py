@@ -31,7 +31,7 @@ STREAM_WINDOW_BYTES: Final = 4 * MIB
 
 @dataclass(frozen=True, slots=True)
 class LocalMember:
-    """This member, as it describes itself in each handshake."""
+    """The identity that this member presents in each handshake."""
 
     cluster_id: int
     node_id: NodeId
@@ -50,15 +50,15 @@ class PeerTls:
 
     The PEM files may change at any time. They are read for each new connection. While certificate and key do
     not match, the previous ones are used.
+
+    `restrictions` apply to connections in both directions.
+
+    Construction raises OSError and ValueError, which name the file.
     """
 
     def __init__(
         self, certificate: str, key: str, authorities: str, restrictions: Restrictions = UNRESTRICTED
     ) -> None:
-        """`restrictions` apply to connections in both directions.
-
-        Raises OSError and ValueError, which name the file.
-        """
         self._certificate = certificate
         self._key = key
         self._authorities = authorities

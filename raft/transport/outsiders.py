@@ -16,7 +16,8 @@ from raft.core.types import NodeId
 logger = logging.getLogger(__name__)
 
 OUTSIDERS_MAX: Final = 16
-"""The most that are listed and logged at a time. Anybody who reaches the peer port can invent more."""
+"""The most outsiders that are listed and logged at a time. Anybody who reaches the peer port can invent
+more."""
 
 
 class OutsiderKind(Enum):
@@ -49,7 +50,8 @@ LISTED_S: Final[Mapping[OutsiderKind, float]] = {
     OutsiderKind.OTHER_FOUNDING: 10.0,
     OutsiderKind.OTHER_RELEASE: 10.0,
 }
-"""How long one is listed after its last handshake. Members dial every second, but a copy stops at once."""
+"""How long an outsider is listed after its last handshake. Members dial every second, but a copy stops at
+once."""
 
 
 class Outsider(NamedTuple):

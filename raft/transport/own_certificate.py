@@ -15,8 +15,8 @@ _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 
 
 class OwnCertificate(NamedTuple):
-    fault: str
-    """Why it cannot be used, or other members refuse it; "" if they accept it. The host of its peer URL
+    fault: str | None
+    """Why it cannot be used, or other members refuse it; None if they accept it. The host of its peer URL
     is not checked."""
     expires_s: float
     """When it expires, in Unix time; 0 if `fault` is set."""
@@ -56,6 +56,6 @@ def _shake_hands(certificate: str, key: str, authorities: str, restrictions: Res
             except ssl.SSLWantReadError:
                 continue
             unfinished.remove(end)
-    shown = near.getpeercert()
-    assert shown is not None
-    return OwnCertificate("", ssl.cert_time_to_seconds(str(shown["notAfter"])))
+    presented = near.getpeercert()
+    assert presented is not None
+    return OwnCertificate(None, ssl.cert_time_to_seconds(str(presented["notAfter"])))

@@ -1,4 +1,4 @@
-"""What the pipes of all transports share: the receive queue, and the shutdown protocol.
+"""The receive queue and the shutdown protocol that the pipes of all transports share.
 
     open -> ended     the other end has ended normally: its frames can still be received, then None
       |

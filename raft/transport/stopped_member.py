@@ -1,4 +1,4 @@
-"""The peer port of a member whose node has stopped for a while, although its process lives.
+"""Keeps the peer port open while a member's node is temporarily stopped and its process keeps running.
 
 A copy of its data directory would pass for a move if nobody answered at its address (copies.py). So this
 answers probes, and refuses everything else.

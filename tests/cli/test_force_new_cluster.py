@@ -145,7 +145,7 @@ def test_a_member_that_waits_for_a_mistyped_one_goes_on_alone(data_dir: Path) ->
 
 def test_a_removed_member_does_not_become_a_cluster_by_mistake(data_dir: Path) -> None:
     with closing(DataDirectory.open(str(data_dir))) as directory:
-        directory.note_removed()
+        directory.record_removed()
     assert_one_line(force(data_dir, "--yes"), 1, "was removed from its cluster", "snapshot save --data-dir")
 
 

@@ -1,4 +1,4 @@
-"""Labels and ack policies as bytes, in a configuration and in a request to change it.
+"""Encodes labels and ack policies, for a configuration and for a request to change it.
 
     labels:    count u8, then each: length u8, name, length u8, value      (names in rising order)
     policy:    replicas u8 | stage u8 | wait point u8 | on timeout u8 | flags u8 | timeout u32 | hold u32

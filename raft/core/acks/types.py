@@ -20,6 +20,8 @@ TIMEOUT_MS_MAX: Final = 86_400_000
 
 
 class WaitPoint(Enum):
+    """Whether a write waits for the ack policy before or after it is applied."""
+
     AFTER_APPLY = "after_apply"
     """Commit and apply as usual; only the reply waits. (MySQL: AFTER_COMMIT, which allows phantom reads
     there.)"""
@@ -28,24 +30,30 @@ class WaitPoint(Enum):
 
 
 class AckStage(Enum):
+    """How far a member must have processed a write to acknowledge it."""
+
     PERSISTED = "persisted"
     APPLIED = "applied"
 
 
 class OnTimeout(Enum):
+    """What happens when the ack policy is not met in time."""
+
     FAIL = "fail"
     DEGRADE = "degrade"
 
 
 class AckState(Enum):
+    """Whether the ack policy is being enforced, or has degraded to a majority."""
+
     SYNC = "sync"
     DEGRADED = "degraded"
     RECOVERING = "recovering"
 
 
 class LabelRule(NamedTuple):
-    """Where copies must be. `zone=dr:1`: at least 1 member with this label has the entry. `zone:2` (value
-    ""): members with 2 different values of this label have it. The leader counts too."""
+    """A placement rule for the copies of an entry. `zone=dr:1` requires 1 member with that label. `zone:2`,
+    whose `value` is empty, requires members with 2 different values of the label. The leader counts too."""
 
     label: str
     value: str
@@ -139,7 +147,8 @@ NO_ACKS: Final = AckSettings()
 
 
 def check_label(label: str, value: str) -> None:
-    """Raises ValueError unless both are short, and made of letters, digits, `-`, `_` and `.`."""
+    """Raise ValueError unless a label's name and value are short, and made of letters, digits, `-`, `_`,
+    `.`."""
     for text in (label, value):
         if not 1 <= len(text) <= LABEL_CHARS_MAX or not all(
             c.isascii() and (c.isalnum() or c in "-_.") for c in text

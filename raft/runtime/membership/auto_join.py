@@ -1,4 +1,5 @@
-"""Carries out the rules of join_rules.py: `Discovery` at an empty member, and `JoinRequests` at the leader.
+"""Automatic joining: `Discovery` runs the rules of join_rules.py at an empty member, and `JoinRequests` at
+the leader.
 
 Neither stores anything. If the empty member crashes after the leader has added it, and before it has stored
 its identity, its next process replaces that member.
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LISTEN_S: Final = 2.0
-"""With auto-join, an initial member first listens for this long. Unlisted members dial it every second."""
+"""With auto-join, an initial member listens for this long before it may bootstrap. Unlisted members dial it
+every second."""
 
 ADDRESSES_MAX: Final = 256
 """No more addresses are learned beyond this, since peers are untrusted."""
@@ -50,11 +52,11 @@ class Peers(Protocol):
 
 
 class Discovery:
-    """Finds out what an empty member is to become. Call `step` until it returns something final."""
+    """Decides whether an empty member bootstraps a cluster or joins one. Call `step` until it has decided."""
 
     def __init__(self, own: EmptyMember, peers: Peers, incarnation: int = 0) -> None:
         self.incarnation = incarnation or random_incarnation()
-        """The new data directory must be created with this one."""
+        """The incarnation with which the new data directory must be created."""
         self._own = own
         self._peers = peers
         self._addresses = addresses_of(url for member in own.listed.values() for url in member.peer_urls)
@@ -139,13 +141,11 @@ class Discovery:
 class JoinPolicy(Protocol):
     """The application's part in admitting empty members. Both methods are called after a read barrier."""
 
-    def refusal(self) -> str:
-        """Return why no member may join by itself, or "" if they may."""
-        ...
+    def refusal(self) -> str | None:
+        """Return why no member may join by itself, or None if they may."""
 
     def names(self) -> Mapping[NodeId, str]:
         """Return the names that present and former members have announced."""
-        ...
 
 
 class JoinRequests:

@@ -58,7 +58,7 @@ class _Waiter:
     known: frozenset[NodeId]
     """The committed members when the change was requested."""
     refused: RaftError | None = None
-    """Why it still waits."""
+    """The last retryable refusal."""
     request_id: int = 0
     """Not 0 if the leader was asked."""
     term: Term = 0
@@ -68,10 +68,10 @@ class _Waiter:
 
 
 class MembershipChanges:
-    """The pending membership changes. Owned by the driver; all methods run on the event loop's thread."""
+    """The pending membership changes. Owned by the driver; all methods run on the event loop's thread.
+    `propose` is the core's propose_change."""
 
     def __init__(self, propose: Callable[[MembershipChange], Proposed], view: MembershipView) -> None:
-        """`propose` is the core's propose_change."""
         self._propose = propose
         self._view = view
         self.waiting: list[_Waiter] = []

@@ -14,14 +14,65 @@ from typing import NamedTuple
 from raft.core.errors import ChangeRefused
 from raft.core.raw_node import RawNode
 from raft.core.ready import Role
-from raft.core.types import MembershipChange, NodeId
+from raft.core.types import MembershipChange, NodeId, Term
+from raft.core.view import RaftView
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership import evictions, join_rules
-from raft.runtime.membership.failure_detector import FailureDetector
+from raft.runtime.membership.join_rules import SILENCE_ELECTION_TIMEOUTS, Liveness
 from raft.runtime.membership.joining import NotYet
 from raft.transport.interface import Transport
 
 logger = logging.getLogger(__name__)
+
+
+class FailureDetector:
+    """Measures at the leader how long each member has been silent. Valid only while this member leads.
+
+    Nothing is stored or handed over. A new leader counts from zero, so an election can only delay a removal.
+    Time is counted in ticks, so a pause of the leader's own process does not count as silence. A member that
+    keeps a connection is never silent, even if it sends no valid replies, as while it recovers lost entries.
+    """
+
+    def __init__(self, config: NodeConfig, core: RaftView, transport: Transport) -> None:
+        self._core = core
+        self._transport = transport
+        self._election_ticks = config.election_timeout_ticks
+        self._silent_ticks = SILENCE_ELECTION_TIMEOUTS * config.election_timeout_ticks
+        self._dead_ticks = max(config.dead_voter_timeout_s / config.tick_interval_s, self._silent_ticks)
+        self._ticks = 0
+        self._unheard_since: dict[tuple[Term, NodeId], int] = {}
+        """For members that have never answered this leader: when it first found them disconnected."""
+
+    def tick(self) -> None:
+        self._ticks += 1
+
+    def silent(self) -> set[NodeId]:
+        """Return the members that have been silent for SILENCE_ELECTION_TIMEOUTS."""
+        return {node_id for node_id, ticks in self._silence_ticks().items() if ticks >= self._silent_ticks}
+
+    def liveness(self) -> Liveness:
+        silence, status = self._silence_ticks(), self._core.status()
+        heard = {
+            peer.node_id: peer.heard_ago_ticks for peer in status.peers if peer.heard_ago_ticks is not None
+        }
+        answering = {status.node_id, *(i for i, ticks in heard.items() if ticks < self._election_ticks)}
+        dead = [node_id for node_id, ticks in silence.items() if ticks >= self._dead_ticks]
+        late = {node_id for node_id, ticks in heard.items() if ticks < self._dead_ticks}
+        return Liveness(
+            answering=frozenset(answering),
+            suspected=frozenset((late | silence.keys()) - answering - {*dead}),
+            dead=tuple(sorted(dead, key=lambda node_id: (-silence[node_id], node_id))),
+            leader=status.node_id,
+        )
+
+    def _silence_ticks(self) -> dict[NodeId, int]:
+        """Return for how long each disconnected member has been silent."""
+        status, connected = self._core.status(), self._transport.connected()
+        disconnected = [peer for peer in status.peers if peer.node_id not in {status.node_id, *connected}]
+        unheard = [(status.term, peer.node_id) for peer in disconnected if peer.heard_ago_ticks is None]
+        self._unheard_since = {key: self._unheard_since.get(key, self._ticks) for key in unheard}
+        silence = {peer.node_id: peer.heard_ago_ticks or 0 for peer in disconnected}
+        return silence | {node_id: self._ticks - since for (_, node_id), since in self._unheard_since.items()}
 
 
 class Removals(NamedTuple):
@@ -32,7 +83,7 @@ class Removals(NamedTuple):
 
 
 class DeadVoters:
-    """Owned by the driver; all methods run on the event loop's thread."""
+    """At the leader, proposes the removal of dead voters. All methods run on the event loop's thread."""
 
     def __init__(self, config: NodeConfig, core: RawNode, transport: Transport) -> None:
         self._target = config.target_voters
@@ -40,7 +91,7 @@ class DeadVoters:
         self.detector = FailureDetector(config, core.view, transport)
         self.removals = Removals()
         self._uncommitted: Set[NodeId] = frozenset()
-        self._logged_obstacle = ""
+        self._logged_obstacle: str | None = None
 
     def tick(self) -> None:
         self.detector.tick()
@@ -84,7 +135,7 @@ class DeadVoters:
                 self._logged_obstacle = str(obstacle)
                 logger.warning("%s", obstacle)
             return
-        self._logged_obstacle = ""
+        self._logged_obstacle = None
         for node_id in change.removes if change else ():
             logger.info(
                 "removing the %s voter %x: the cluster has %d voters, and needs %d",

@@ -1,4 +1,4 @@
-"""Tells an eviction, the leader's own removal of a member, from an operator's removal (ADR 0046).
+"""Distinguishes an eviction, the leader's own removal of a member, from an operator's removal (ADR 0046).
 
 The change that evicts a member also adds a marker to the removed ids of the configuration. The core
 takes it for one more id. Markers are stored, so their formula never changes.

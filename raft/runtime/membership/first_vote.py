@@ -70,15 +70,15 @@ class FirstVote(StartMemory):
 
     def tick(self, connected: frozenset[NodeId]) -> None:
         """Advance by one tick while the core withholds its votes. `connected`: members to which there is a
-        stream. Their handshakes have reported which start of this member they saw last."""
+        stream. Their handshakes have reported the last start id that they know of this member."""
         self._left_ticks -= 1
         were_awaited = bool(self._awaited)
         self._awaited -= connected
         if self._is_founding:
-            is_over = not self._awaited or self._core.view.last_index > 0
+            is_wait_over = not self._awaited or self._core.view.last_index > 0
         else:
-            is_over = self._left_ticks <= 0 or (were_awaited and not self._awaited)
-        if is_over:
+            is_wait_over = self._left_ticks <= 0 or (were_awaited and not self._awaited)
+        if is_wait_over:
             if self._directory.starts.is_copied:
                 self._directory.trust_copy()
             self._core.report(HoldVotes(False))
@@ -110,7 +110,7 @@ class FirstVote(StartMemory):
     def disk_rolled_back(self) -> None:
         """Record that this member's data directory is an older copy of itself, which the core learned from
         its leader."""
-        self._directory.note_set_back()
+        self._directory.record_rollback()
         self._warn("it has less than this member acknowledged to its leader")
 
     def _warn(self, reason: str) -> None:
@@ -123,4 +123,4 @@ class FirstVote(StartMemory):
 
     def recovered(self) -> None:
         """Record that everything this member ever acknowledged is durable here again."""
-        self._directory.note_recovered()
+        self._directory.record_recovered()

@@ -13,20 +13,18 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
-from raft.core.errors import ChangeRefused, MemberRemoved, NotLeader
+from raft.core.errors import ChangeRefused, MemberRemoved, NotLeader, RaftError, Stopping, TransferFailed
 from raft.core.placement import PRIORITY_LABEL, LeaderReason, priority_of
 from raft.core.raw_node import RawNode
 from raft.core.ready import MembershipView, Role, SoftState
-from raft.core.types import MembershipChange, NodeId
+from raft.core.types import NO_NODE, MembershipChange, NodeId, Term
 from raft.runtime.config import NodeConfig
 from raft.runtime.membership.changes import MembershipChanges
 from raft.runtime.membership.dead_voters import DeadVoters
-from raft.runtime.membership.leader_changes import LeaderChange, LeaderChanges
+from raft.runtime.membership.leader_changes import ROLE_CHANGES_MAX, LeaderChange, LeaderChanges, RoleChange
 from raft.runtime.membership.members import Members, encode_details
-from raft.runtime.membership.role_changes import ROLE_CHANGES_MAX, RoleChange
-from raft.runtime.membership.transfers import TransferWaiters
 from raft.runtime.stats import NodeStats
 from raft.transport.interface import ClusterDescription, Transport
 
@@ -38,9 +36,63 @@ REMOVED_TEXT: Final = (
 )
 
 
+class _Waiter(NamedTuple):
+    future: asyncio.Future[None]
+    target: NodeId
+    term: Term
+
+
+class TransferWaiters:
+    """Waiting callers, each with the target it asked for. Owned by Group."""
+
+    def __init__(self) -> None:
+        self._waiting: list[_Waiter] = []
+
+    def wait(self, target: NodeId, term: Term, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
+        """Wait until `target` leads a later term than `term`, in which this node leads."""
+        future: asyncio.Future[None] = loop.create_future()
+        self._waiting.append(_Waiter(future, target, term))
+        return future
+
+    def answer_ended(self, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> None:
+        """Resolve the transfers that have ended, given the leader known here and the target of the transfer
+        in progress."""
+        if not self._waiting:
+            return
+        waiting, self._waiting = self._waiting, []
+        for waiter in waiting:
+            if waiter.future.done():
+                continue
+            if state.term > waiter.term and state.leader == waiter.target:
+                waiter.future.set_result(None)
+            elif error := _failure(waiter, state, transfer_target, own_id):
+                waiter.future.set_exception(error)
+            else:
+                self._waiting.append(waiter)
+
+    def fail_all(self, fault: BaseException | None = None) -> None:
+        """Fail all pending transfers, because this node is stopping. `fault` is the fatal error, if any."""
+        waiting, self._waiting = self._waiting, []
+        for waiter in waiting:
+            if not waiter.future.done():
+                waiter.future.set_exception(Stopping.after(fault))
+
+
+def _failure(waiter: _Waiter, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> RaftError | None:
+    """Return why a transfer failed; None if it is still in progress."""
+    if state.term > waiter.term and state.leader != NO_NODE:
+        outcome = "this member leads again" if state.leader == own_id else f"{state.leader:x} leads now"
+        return TransferFailed(f"leadership went elsewhere: {outcome}")
+    # Another transfer may have begun in the very turn that ended this one.
+    if state.term == waiter.term and transfer_target != waiter.target:
+        return TransferFailed(f"{waiter.target:x} did not take over within an election timeout")
+    return None
+
+
 class Group:
     """Acts on the core's membership and leadership reports. Owned by the driver; all methods run on the event
-    loop's thread."""
+    loop's thread. `incarnations` returns the incarnations that the data directory knows, this member's own
+    included. `failed` is called when this member was removed."""
 
     def __init__(
         self,
@@ -54,8 +106,6 @@ class Group:
         stats: NodeStats,
         failed: Callable[[BaseException], None],
     ) -> None:
-        """`incarnations`: returns those that the data directory knows, this member's own included. `failed`
-        is called when this member was removed."""
         self._config = config
         self._core = core
         self._transport = transport

@@ -1,4 +1,4 @@
-"""What becomes of an empty member, and of a dead one: pure functions, which do no I/O (ADR 0042, 0046).
+"""The rules for admitting an empty member and removing a dead one, as pure functions (ADR 0042, 0046).
 
 The empty member asks its peers, and `decide` applies the first rule that fits:
 
@@ -78,7 +78,7 @@ class EmptyMember:
     may_found: bool
     auto_join: bool
     labels: Labels | None = None
-    """Those that it will give itself; None if it keeps those that it gets."""
+    """The labels that it will set for itself; None if it keeps those that it inherits."""
     cluster_token: str = field(default="", repr=False)
     """Empty if it names none, and so joins a cluster with any token."""
 
@@ -167,8 +167,8 @@ def addresses_of(urls: Iterable[str]) -> set[str]:
     return set(map(stored_address_of, urls))
 
 
-def _reason_to_wait(own: EmptyMember, answers: Answers) -> str:
-    """Return why the answers may not all come from this member's cluster, or ""."""
+def _reason_to_wait(own: EmptyMember, answers: Answers) -> str | None:
+    """Return why the answers may not all come from this member's cluster; None if they do."""
     begun = {
         at: each
         for at, each in answers.items()
@@ -181,7 +181,7 @@ def _reason_to_wait(own: EmptyMember, answers: Answers) -> str:
         return "its peers belong to different clusters"
     if ids - {own.cluster_id} and not any(addresses_of(each.peer_urls) & begun.keys() for each in members):
         return f"{min(begun)} leads to a cluster that has no member with this address"  # stale DNS
-    return ""
+    return None
 
 
 def _added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
@@ -307,16 +307,16 @@ def admission_with_target(
     if len(named | located) > 1:
         raise NotYet("its name and its peer URLs belong to different members: remove one of them")
     for node_id in named | located:
-        old, note = members[node_id], spares.note_of(current, node_id)
+        old, status = members[node_id], spares.status_of(current, node_id)
         if named and addresses_of(old.peer_urls) == addresses_of(request.peer_urls):
-            return _with_note(admission(request, current, names, silent), note)
+            return _with_status(admission(request, current, names, silent), status)
         if node_id not in dead:
             shared = "name" if named else "peer URL"
             raise NotYet(f"member {node_id:x} has the same {shared}, and is replaced only once it is dead")
         # Another machine may be in another zone. Inherited labels could then fool the ack policy.
         inherited = old.labels if named else ()
         labels = inherited if request.labels is None else request.labels
-        return _with_note(_addition(request, old, labels), note)
+        return _with_status(_addition(request, old, labels), status)
     joining = {node_id for node_id, each in members.items() if _joined_by_itself(each)}
     dead_voters, labels = current.voters.intersection(dead), request.labels or ()
     is_needed = bool(dead_voters) or len(current.voters | joining.difference(dead)) < target_voters
@@ -325,11 +325,12 @@ def admission_with_target(
     change = replace(change, removes=frozenset(joining.intersection(dead)))
     namesakes = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
     if (namesakes and is_needed) or is_elsewhere or _displaces(change, current, namesakes, liveness):
-        return _with_note(change, spares.Note(is_provisional=True))
+        return _with_status(change, spares.SpareStatus(is_provisional=True))
     if namesakes:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
     if not is_needed and (suspected := liveness.suspected & _started(current) & current.voters):
-        # Ready beside a voter that is about to be removed, it would invite the next replacement too early.
+        # If it became ready beside a voter that is about to be removed, the next replacement could begin too
+        # early.
         raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
     return change
 
@@ -357,7 +358,7 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
         return None
     confirmed = (current.voters & _started(current)).difference(provisional)
     if provisional and len(confirmed) < target_voters:
-        return _confirmation(current, provisional[0], spares.Note())
+        return _confirmation(current, provisional[0], spares.SpareStatus())
     if len(confirmed) + len(provisional) <= target_voters:
         return None
     if dead := [node_id for node_id in _dead(current, liveness) if node_id in current.voters]:
@@ -392,16 +393,16 @@ def _dead_voter_removal(
 
 
 def _confirmation(
-    current: Membership, spare: NodeId, note: spares.Note, *removes: NodeId
+    current: Membership, spare: NodeId, status: spares.SpareStatus, *removes: NodeId
 ) -> MembershipChange:
     """Return the change after which `spare` is no longer provisional."""
     change = MembershipChange(removes=frozenset(removes), details=((spare, current.details_of(spare)),))
-    return _with_note(change, note)
+    return _with_status(change, status)
 
 
-def _with_note(change: MembershipChange, note: spares.Note) -> MembershipChange:
+def _with_status(change: MembershipChange, status: spares.SpareStatus) -> MembershipChange:
     [(node_id, details)] = change.details
-    return replace(change, details=((node_id, spares.with_note(details, note)),))
+    return replace(change, details=((node_id, spares.with_status(details, status)),))
 
 
 def _started(current: Membership) -> set[NodeId]:
@@ -409,7 +410,7 @@ def _started(current: Membership) -> set[NodeId]:
 
 
 def _dead(current: Membership, liveness: Liveness) -> list[NodeId]:
-    """A member that an operator has added is not dead before its first start, however long that takes."""
+    """Return the dead members. One that an operator has added is not dead before its first start."""
     started = _started(current)
     return [node_id for node_id in liveness.dead if node_id in started]
 

@@ -59,14 +59,14 @@ SEED_TIMEOUT_S: Final = 2.0
 """How long a seed that hangs can delay a restart."""
 
 ID_BYTES: Final = 6
-"""Such ids survive JSON parsers that use floating point."""
+"""The size of a generated id, small enough for JSON parsers that use floating point."""
 
 _RACES: Final = frozenset({ChangeRefusal.ALREADY_MEMBER, ChangeRefusal.NOTHING_TO_DO})
 """Refusals that mean that an earlier attempt has succeeded."""
 
 
 class NotYet(RaftError):
-    """The other side has not done its part."""
+    """A retryable refusal: the other side has not done its part yet."""
 
     retryable = True
 
@@ -80,8 +80,8 @@ class Place(NamedTuple):
 
 def urls_of(addresses: str | Iterable[str]) -> tuple[str, ...]:
     """Return one or more addresses, each host:port or a URL, as URLs."""
-    given = [addresses] if isinstance(addresses, str) else addresses
-    return tuple(address if "://" in address else f"http://{address}" for address in given)
+    listed = [addresses] if isinstance(addresses, str) else addresses
+    return tuple(address if "://" in address else f"http://{address}" for address in listed)
 
 
 async def membership_barrier(node: Node, timeout_s: float) -> None:
@@ -91,7 +91,7 @@ async def membership_barrier(node: Node, timeout_s: float) -> None:
 
 
 async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: float) -> NodeId:
-    """See Node.admit."""
+    """Add a learner with these URLs, and wait until it has joined. Implements `Node.admit`."""
 
     async def attempt(timeout_s: float) -> NodeId:
         await membership_barrier(node, timeout_s)
@@ -185,19 +185,19 @@ async def check_cluster(
     4. Accept: the seeds may have been removed since, or have other names here.
     """
     peers = {address for peer in members.peers(NO_NODE)[0] for address in peer.addresses}
-    foreign = {
+    other_clusters = {
         seed: answer
         for seed, answer in answers.items()
         if isinstance(answer, ClusterDescription) and not _is_same_cluster(answer, directory)
     }
-    others = answers.keys() - foreign.keys()
+    others = answers.keys() - other_clusters.keys()
     if any(seed in peers or isinstance(answers[seed], ClusterDescription) for seed in others):
-        for seed in foreign:
+        for seed in other_clusters:
             logger.warning("%s belongs to another cluster: do not give this address to Node.join", seed)
         return
     is_alone = members.effective.keys() == {config.node_id} and not members.view.effective.removed
-    if foreign:
-        seed, cluster = next(iter(foreign.items()))
+    if other_clusters:
+        seed, cluster = next(iter(other_clusters.items()))
         has_same_id = cluster.cluster_id == config.cluster_id
         other = "another one with the same id" if has_same_id else f"cluster {cluster.cluster_id:x}"
         raise _wrong_cluster(directory, is_alone, f"{seed} belongs to {other}")

@@ -1,12 +1,18 @@
-"""Lets the users of a node await changes of the leader."""
+"""Notifications of leader changes, and the history of a member's recent roles."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from raft.core.placement import LeaderReason
+from raft.core.ready import Role
 from raft.core.types import NodeId, Term
+
+ROLE_CHANGES_MAX: Final = 32
+"""The length of the history, which exists because an election is too short to poll for. One takes up to
+four."""
 
 
 class LeaderChange(NamedTuple):
@@ -39,3 +45,16 @@ class LeaderChanges:
                 await self._changed.wait()
             else:
                 yield (seen := self._latest)
+
+
+class RoleChange(NamedTuple):
+    """The state of a member just after its role, its term or its leader changed."""
+
+    unix_s: float
+    term: Term
+    role: Role
+    leader: NodeId
+    """NO_NODE if none is known."""
+    voted_for: NodeId
+    """NO_NODE if it has not voted in this term."""
+    leader_reason: LeaderReason

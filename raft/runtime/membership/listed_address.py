@@ -1,4 +1,4 @@
-"""Finds out whether the member list names this process, although it was taken for a copy (ADR 0044).
+"""Checks whether a process that was refused as a copy is now at the member's listed address (ADR 0044).
 
 Such a process receives no entries, so its own log may lack the change of its address. It asks its peers.
 """
@@ -43,8 +43,8 @@ async def listed_here(config: NodeConfig, directory: DataDirectory, members: Mem
 
 
 async def reconsider_copy(config: NodeConfig, directory: DataDirectory, members: Members) -> None:
-    """Delete copy.json if this very process answers at the member's address. Advertising that address proves
-    nothing, since settings are copied too. Raises ListenError, StorageError."""
+    """Delete copy.json if this process itself answers at the member's address. Advertising that address
+    proves nothing, since settings are copied too. Raises ListenError, StorageError."""
     if directory.original() is None or not (addresses := await listed_here(config, directory, members)):
         return
     cluster_id, node_id, incarnation = directory.identity

@@ -140,7 +140,8 @@ def logged_owner(found: Inspection) -> MemberInfo | None:
 
 
 class Members:
-    """The members of this node's group, as of the core's last report."""
+    """The members of this node's group, as of the core's last report. `moved` has further addresses at which
+    members may be, besides those in the configuration."""
 
     def __init__(
         self,
@@ -149,7 +150,6 @@ class Members:
         view: MembershipView,
         moved: Mapping[NodeId, tuple[str, ...]] | None = None,
     ) -> None:
-        """`moved`: where members may be besides the URLs in the configuration."""
         self._own_id = own_id
         self._moved = moved or {}
         self.initial_names = {node_id: member.name for node_id, member in initial.items()}

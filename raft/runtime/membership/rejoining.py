@@ -1,4 +1,4 @@
-"""How a member whose data directory is unusable gets a new place in its cluster (ADR 0047).
+"""Rejoins a member whose data directory is unusable to its cluster, under a new id (ADR 0047).
 
 It leaves the directory as it is, and asks like an empty member (join_rules.py), but it never founds a cluster
 and asks only its own. It applies the first rule that fits:
@@ -35,7 +35,12 @@ from raft.transport.interface import ClusterDescription, DescribeFailed
 
 
 class Rejoining(Discovery):
-    """Call `step` until it returns a place, or REFUSE_NOT_ADDED."""
+    """The state machine of a rejoin. Call `step` until it returns a Place, or REFUSE_NOT_ADDED.
+
+    `is_removed` is set if the old member was told of its removal. `obstacle` returns why this member could
+    not join now, or None. It is called before each request to the leader. `logged_urls` are the members' peer
+    URLs according to the old directory.
+    """
 
     def __init__(
         self,
@@ -44,13 +49,10 @@ class Rejoining(Discovery):
         old: Owner,
         *,
         is_removed: bool = False,
-        obstacle: Callable[[], str] = lambda: "",
+        obstacle: Callable[[], str | None] = lambda: None,
         incarnation: int = 0,
         logged_urls: Mapping[NodeId, Sequence[str]] | None = None,
     ) -> None:
-        """`is_removed`: the old member was told so. `obstacle` returns why this member could not take a place
-        now, or "". It is called before each request to the leader. `logged_urls`: the members' peer URLs
-        according to the old directory."""
         super().__init__(own, peers, incarnation)
         self._old = old.identity
         self._is_removed = is_removed

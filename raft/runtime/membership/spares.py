@@ -1,6 +1,6 @@
-"""Whose vote a spare takes while all voters run: pure functions, for join_rules.py (ADR 0046).
+"""Decides which voter a spare replaces while all voters run. Pure functions, for join_rules.py (ADR 0046).
 
-A spare is a machine that has returned after its eviction. It joins provisionally: once it votes, the leader
+A *spare* is a machine that has returned after its eviction. It joins provisionally: once it votes, the leader
 evicts a dead voter, or else the one that `displaced` names, or else the spare again. So it never enlarges the
 cluster. If it takes the vote of a member with other labels, it is a stand-in for those labels. A new
 machine that is not in the zone of a dead voter joins in the same way.
@@ -20,8 +20,9 @@ from raft.core.types import Labels, Membership, NodeId
 from raft.runtime.membership.tolerance import survives_more, zone_label_names
 
 
-class Note(NamedTuple):
-    """What a member's details say about its vote. The names of the fields are stored."""
+class SpareStatus(NamedTuple):
+    """Whether a member's vote is provisional, and whom it stands in for. The names of the fields are
+    stored."""
 
     is_provisional: bool = False
     stands_in_for: Labels | None = None
@@ -29,30 +30,32 @@ class Note(NamedTuple):
 
 class Displaced(NamedTuple):
     node_id: NodeId
-    successor: Note
-    """The note of the member that takes its vote."""
+    successor: SpareStatus
+    """The status of the member that takes its vote."""
 
 
-def note_of(current: Membership, node_id: NodeId) -> Note:
+def status_of(current: Membership, node_id: NodeId) -> SpareStatus:
     try:
         content = json.loads(current.details_of(node_id))
         stored = content.get("stands_in_for")
         labels = None if stored is None else tuple((str(name), str(value)) for name, value in stored)
     except (ValueError, TypeError, AttributeError, RecursionError):  # details that this release cannot read
-        return Note()
-    return Note(bool(content.get("is_provisional")), labels)
+        return SpareStatus()
+    return SpareStatus(bool(content.get("is_provisional")), labels)
 
 
-def with_note(details: bytes, note: Note) -> bytes:
-    """Return a member's details with `note` in place of their present one."""
-    content = {key: value for key, value in json.loads(details).items() if key not in Note._fields}
-    content |= {key: value for key, value in note._asdict().items() if value != Note._field_defaults[key]}
+def with_status(details: bytes, status: SpareStatus) -> bytes:
+    """Return a member's details with `status` in place of their present one."""
+    content = {key: value for key, value in json.loads(details).items() if key not in SpareStatus._fields}
+    content |= {
+        key: value for key, value in status._asdict().items() if value != SpareStatus._field_defaults[key]
+    }
     return json.dumps(content, separators=(",", ":")).encode()
 
 
 def provisional(current: Membership) -> frozenset[NodeId]:
     """Return the members that have joined provisionally, and have not taken anybody's vote yet."""
-    return frozenset(node_id for node_id in current.members if note_of(current, node_id).is_provisional)
+    return frozenset(node_id for node_id in current.members if status_of(current, node_id).is_provisional)
 
 
 def is_in_zone_of(current: Membership, voter: NodeId, labels: Labels) -> bool:
@@ -61,10 +64,10 @@ def is_in_zone_of(current: Membership, voter: NodeId, labels: Labels) -> bool:
     return all((name, value) in labels for name, value in _wanted_labels(current, voter) if name in names)
 
 
-def succession(current: Membership, spare: NodeId, voter: NodeId) -> Note:
-    """Return the note with which `spare` takes the vote of `voter`."""
+def succession(current: Membership, spare: NodeId, voter: NodeId) -> SpareStatus:
+    """Return the status with which `spare` takes the vote of `voter`."""
     wanted = _wanted_labels(current, voter)
-    return Note(stands_in_for=None if wanted == labels_of(current, spare) else wanted)
+    return SpareStatus(stands_in_for=None if wanted == labels_of(current, spare) else wanted)
 
 
 def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced | None:
@@ -82,7 +85,7 @@ def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced |
     before = replace(current, voters=voters, learners=current.learners - joining)
     required = current.ack.policy.requirement
     for voter in sorted(voters, key=lambda i: (i == leader, i)):
-        if note_of(current, voter).stands_in_for is not None and lacking[labels_of(current, voter)] < 0:
+        if status_of(current, voter).stands_in_for is not None and lacking[labels_of(current, voter)] < 0:
             after = replace(before, voters=voters - {voter} | {spare})
             if not unsatisfiable_reasons(required, after) and not survives_more(before, after):
                 return Displaced(voter, succession(current, spare, voter))
@@ -95,5 +98,5 @@ def labels_of(current: Membership, node_id: NodeId) -> Labels:
 
 def _wanted_labels(current: Membership, voter: NodeId) -> Labels:
     """Return the labels for which `voter` stands in, or else its own."""
-    labels = note_of(current, voter).stands_in_for
+    labels = status_of(current, voter).stands_in_for
     return labels_of(current, voter) if labels is None else labels

@@ -1,4 +1,4 @@
-"""Which losses of members and zones a configuration survives: pure functions, for the leader and for tools.
+"""Computes how many failures of members and zones a configuration tolerates. Pure functions.
 
 A zone is the set of members with one value of the label `zone`, or of a label that the ack policy names.
 Other labels may mean anything, so they are not interpreted.

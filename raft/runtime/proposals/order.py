@@ -16,8 +16,7 @@ from itertools import takewhile
 from typing import Final
 
 from raft.core.types import Term
-from raft.runtime.proposals.pending import Batch, Proposal
-from raft.runtime.proposals.urgent import UrgentProposals
+from raft.runtime.proposals.pending import Batch, Proposal, UrgentProposals
 
 ORDER_WAIT_TIMEOUTS: Final = 2
 """For how many election timeouts the queue waits for proposals that may be lost silently. A follower notices
@@ -25,7 +24,8 @@ a dead leader within this time."""
 
 
 class CallOrder:
-    """Observes the table of proposals. `queue` is always its proposals that wait to be offered."""
+    """Holds back proposals that could be applied out of order. In its methods, `queue` is the list of
+    proposals that wait to be offered to the core. `leader_term` returns 0 if no leader is known."""
 
     def __init__(
         self,
@@ -35,7 +35,6 @@ class CallOrder:
         leader_term: Callable[[], Term],
         election_timeout_ticks: int,
     ) -> None:
-        """`leader_term` returns 0 if no leader is known."""
         self._proposals = proposals
         self._in_flight = in_flight
         self._urgent = urgent

@@ -28,16 +28,16 @@ from raft.core.types import NodeId
 BATCH_DELAY_S_MAX: Final = 0.05
 """No batch waits longer, whatever its sender allows: callers would notice a longer delay."""
 HELD_MAX: Final = 64
-"""The most forwarded batches to hold. This many justify a round of their own."""
+"""The most forwarded batches to hold back. That many are worth a round of their own."""
 FORGOTTEN_S: Final = 0.1
-"""If the last round is older, rounds are so few that there is nothing to save."""
+"""After this long without a round, the next one waits for nobody: rounds are too rare to be worth sharing."""
 
 
 class SharedRounds:
-    """The batches that wait for the next round. The driver of a leader owns it."""
+    """The batches that wait for the next round. The driver of a leader owns it. `wake` is called when a
+    batch's maximum delay has expired."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        """`wake` is called when a batch's maximum delay has expired."""
         self._loop = asyncio.get_running_loop()
         self._wake = wake
         self.present: set[NodeId] = set()

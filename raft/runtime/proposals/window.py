@@ -1,4 +1,4 @@
-"""Flow control for proposals: how many bytes one member may have in flight.
+"""Flow control for proposals: how many bytes one member may have in flight, and which ones to shed.
 
 A proposal that has entered the log cannot be taken back. Without a limit, a burst on a thin link would fill
 the log with proposals that time out before they are committed, and the link would carry nothing else. So
@@ -17,16 +17,24 @@ is a later one, a full window that does not drain admits a single proposal now a
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from raft.runtime.proposals.pending import Batch
+from raft.core.errors import Overloaded
+from raft.runtime.proposals.pending import Batch, Proposal
 
 MEASURED_PERIODS: Final = 4
 """The drain rate is an average over at most this many periods."""
 
+SHED_INTERVAL_S: Final = 0.2
+"""How often the proposals that wait for the window are compared with their deadlines."""
+SHED_MARGIN: Final = 1.25
+"""A proposal is refused unless it has this many times its estimated duration left. One that times out in the
+log has used the link for nothing."""
+
 
 class ProposalWindow:
-    """Counts bytes and ticks. Owned by Proposals."""
+    """The flow-control window of one member's proposals."""
 
     def __init__(self, bytes_min: int, period_ticks: int) -> None:
         self._period_ticks = period_ticks
@@ -76,7 +84,7 @@ class ProposalWindow:
             self.in_flight_bytes -= batch.size
 
     def tick(self, *, has_queue: bool) -> None:
-        """`has_queue`: whether proposals wait for room in the window."""
+        """Advance by one tick. `has_queue` says whether proposals wait for room in the window."""
         applied_bytes = self._applied[-1]
         self._applied.append(0)
         self._size_bytes -= self._applied.popleft()
@@ -93,3 +101,24 @@ class ProposalWindow:
         """Measure anew, from the next batch that is applied. A pause says nothing about the link."""
         self._is_draining = False
         self._drained.clear()
+
+
+def overdue_proposals(
+    queue: Iterable[int],
+    proposals: Mapping[int, Proposal],
+    ahead_bytes: int,
+    bytes_per_s: float,
+    now_s: float,
+) -> Iterator[tuple[int, Overloaded]]:
+    """Load shedding: yield the sequence numbers in `queue` that would miss their deadlines, each with its
+    error. `ahead_bytes` is what is in flight already."""
+    for sequence in queue:
+        proposal = proposals.get(sequence)
+        if proposal is None:
+            continue
+        needed_s = (ahead_bytes + len(proposal.payload)) / bytes_per_s
+        if now_s + SHED_MARGIN * needed_s <= proposal.due_s:
+            ahead_bytes += len(proposal.payload)
+        else:
+            reason = f"the queue of proposals would take {needed_s:.1f} s at {bytes_per_s:.0f} bytes/s"
+            yield sequence, Overloaded(f"{reason}, which the timeout does not allow")

@@ -28,12 +28,15 @@ from raft.runtime.snapshots.snapshots import Snapshots
 from raft.runtime.state_machine import has_checkpoints
 
 REPLAY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""An empty member gets a checkpoint in place of a longer log."""
+"""The longest log that an empty member replays. Beyond that it gets a checkpoint."""
 CHECK_INTERVAL_S: Final = 1.0
-"""Each flush is followed by a compaction. But what members need also changes when nothing is flushed."""
+"""The interval of periodic compactions. Each flush triggers one too, but members also catch up between
+flushes."""
 
 
 class LogCompaction(Plugin):
+    """The plugin that triggers flushes and compactions. `failed` is called with a fatal error."""
+
     is_active = False
 
     def __init__(
@@ -45,7 +48,6 @@ class LogCompaction(Plugin):
         snapshots: Snapshots | None,
         failed: Callable[[BaseException], None],
     ) -> None:
-        """`failed` gets a fatal error."""
         self._configured_bytes_max = self._bytes_max = config.log_bytes_max
         self._configured_bytes_min = config.log_bytes_min
         self._parts = parts
@@ -85,7 +87,7 @@ class LogCompaction(Plugin):
             self.compact()
 
     def on_compacted(self) -> None:
-        """Show the core the shorter log, now that the log writer has dropped the entries."""
+        """Publish the shorter log to the core, now that the log writer has dropped the entries."""
         if self._is_stopped:
             return
         try:
@@ -99,7 +101,7 @@ class LogCompaction(Plugin):
         if self._snapshots is None or self._snapshots.installer.is_busy or self._is_stopped:
             return
         core = self._parts.core.view
-        self._snapshots.unpin_arrived()
+        self._snapshots.sender.unpin_arrived()
         self._writer.seal(index, min(core.applied_index, core.stable_index))
         self._compact_to_size(0)
         if self._applier.flushed_index < core.applied_index:
@@ -116,7 +118,7 @@ class LogCompaction(Plugin):
         if self._snapshots is None or self._is_stopped:
             return
         flushed_index, past_terms = self._applier.flushed_index, self._parts.directory.terms
-        pin = self._snapshots.pin or Pin(flushed_index, 0)
+        pin = self._snapshots.sender.pin or Pin(flushed_index, 0)
         # If more is written during a snapshot than the snapshot has, the member cannot catch up anyway.
         is_short_of_space = self._bytes_max < self._configured_bytes_max
         pinned_bytes_max = 2 * self._bytes_max + (0 if is_short_of_space else pin.sent_bytes)

@@ -49,12 +49,12 @@ from raft.transport.snapshot_codec import Outcome
 logger = logging.getLogger(__name__)
 
 
-class InstallNotes(Protocol):
+class InstallIntents(Protocol):
     """Where the intent record of an installation is stored: raft.storage.directory.DataDirectory."""
 
-    def note_installing(self, index: LogIndex, term: Term, membership: Membership) -> None: ...
+    def record_installing(self, index: LogIndex, term: Term, membership: Membership) -> None: ...
 
-    def forget_installing(self) -> None: ...
+    def clear_installing(self) -> None: ...
 
     @property
     def terms(self) -> PastTerms: ...
@@ -70,7 +70,11 @@ class Phase(Enum):
 
 class Installer(Plugin):
     """Replaces the state with a received snapshot. Owned by the driver; all methods run on the event loop's
-    thread."""
+    thread.
+
+    With `is_lost`, nothing is applied before a snapshot is installed. `wake` requests a turn of the loop.
+    `installed` is called when the core knows of the new state, `failed` with a fatal error.
+    """
 
     is_active = False
 
@@ -84,7 +88,7 @@ class Installer(Plugin):
         applier: Applier,
         proposals: Proposals,
         writer: LogWriter,
-        notes: InstallNotes,
+        intents: InstallIntents,
         worker: Worker,
         stats: NodeStats,
         plugins: Plugins,
@@ -92,8 +96,6 @@ class Installer(Plugin):
         installed: Callable[[], None],
         failed: Callable[[BaseException], None],
     ) -> None:
-        """`is_lost`: nothing may be applied before a snapshot is installed. `wake`: asks for a turn of the
-        loop. `installed` is called when the core knows of the new state, `failed` with a fatal error."""
         self._machine = machine
         self.is_lost = is_lost
         self.installed_index: LogIndex = 0
@@ -102,7 +104,7 @@ class Installer(Plugin):
         self._applier = applier
         self._proposals = proposals
         self._writer = writer
-        self._notes = notes
+        self._intents = intents
         self._worker = worker
         self._stats = stats
         self._plugins = plugins
@@ -150,7 +152,7 @@ class Installer(Plugin):
     def compare(self, sender: NodeId, terms: TermHistory) -> LogsDiverged | None:
         """Return None if `sender`, which offers a snapshot, has everything that is committed here, as far as
         the terms of its log tell. If not, stop this node and return the error."""
-        own = self._notes.terms.through(self._core.view.commit_index, self._core.view.log)
+        own = self._intents.terms.through(self._core.view.commit_index, self._core.view.log)
         index = own.first_difference(terms)
         if not index:
             return None
@@ -201,22 +203,22 @@ class Installer(Plugin):
         self.phase = Phase.SWITCHING
         self._plugins.set_active(self, False)
         self._applier.is_suspended = True
-        sink, notes, replaces_log = self._sink, self._notes, self._replaces_log
+        sink, intents, replaces_log = self._sink, self._intents, self._replaces_log
         terms = self._terms
         assert sink is not None
 
         def switch() -> None:
             if replaces_log:
-                notes.note_installing(meta.index, meta.term, meta.membership)
+                intents.record_installing(meta.index, meta.term, meta.membership)
             sink.commit()
             if replaces_log:
-                notes.terms.record(terms)
+                intents.terms.record(terms)
 
         self._worker.submit(switch, self._switched)
 
     def log_replaced(self) -> None:
         """Finish, now that the log durably starts after the snapshot, and the core knows."""
-        self._worker.submit(self._notes.forget_installing, self._forgotten)
+        self._worker.submit(self._intents.clear_installing, self._forgotten)
         self._finish()
 
     def stop(self) -> None:

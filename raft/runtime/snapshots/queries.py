@@ -1,6 +1,6 @@
 """Queries to the state machine of another member, for a machine that repairs parts of its state.
 
-Queries bypass the log, and their content is the machine's business. They travel through a pipe, so they pass
+Queries bypass the log, and their content is opaque to the library. They travel through a pipe, so they pass
 the same handshake as a snapshot, and only members get replies. The first frame is `OPENING`, and then each
 query has one reply. A query does not wait for the reply to the one before, so their number adds no round
 trips.
@@ -21,7 +21,8 @@ OPENING: Final = b"\x00queries"
 """No protobuf message begins with a zero, so this is no frame of a snapshot."""
 
 _NOT_UNDERSTOOD: Final = "not a frame of a snapshot"
-"""With this text, a member that answers no queries breaks the pipe."""
+"""The reason with which a member that supports no queries breaks the pipe. It is part of the wire
+protocol."""
 
 
 class QueryFailed(RaftError):

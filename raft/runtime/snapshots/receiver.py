@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Refused(Exception):
-    """This attempt is over, and the sender must be told."""
+    """Ends an attempt with an outcome that must be reported to the sender."""
 
     def __init__(self, outcome: Outcome, text: str) -> None:
         super().__init__(text)
@@ -57,7 +57,7 @@ class _Refused(Exception):
         self.text = text
 
 
-class _Part:
+class _PartialSnapshot:
     """The received part of a snapshot."""
 
     __slots__ = ("data_bytes", "expiry", "header", "is_complete", "meta", "number", "position", "sink")
@@ -71,13 +71,13 @@ class _Part:
         self.position = b""
         self.data_bytes = 0
         self.is_complete = False
-        """It is complete, and the sink checks it."""
+        """Whether all pieces have arrived, and the sink is verifying them."""
         self.expiry: asyncio.TimerHandle | None = None
 
 
 class SnapshotReceiver:
     """Receives snapshots, and passes them to the installer. Owned by the driver; all methods run on the event
-    loop's thread."""
+    loop's thread. `worker` runs the sinks' calls. `others` returns the other members."""
 
     def __init__(
         self,
@@ -89,7 +89,6 @@ class SnapshotReceiver:
         stats: NodeStats,
         others: Callable[[], Sequence[NodeId]],
     ) -> None:
-        """`worker` runs the sinks' calls. `others` returns the other members."""
         self._machine = machine
         self._worker = worker
         self._installer = installer
@@ -97,7 +96,7 @@ class SnapshotReceiver:
         self._stats = stats
         self._others = others
         self._serving = False
-        self._part: _Part | None = None
+        self._part: _PartialSnapshot | None = None
         self._stopped = False
 
     @property
@@ -166,7 +165,7 @@ class SnapshotReceiver:
             self._keep_for_resume()
             raise
 
-    async def _begin(self, header: SnapshotHeader) -> _Part:
+    async def _begin(self, header: SnapshotHeader) -> _PartialSnapshot:
         """Resume after the received part of this same snapshot, or start over."""
         # The sink may still be busy with the last piece of an interrupted attempt.
         await self._call(lambda: None)
@@ -181,7 +180,7 @@ class SnapshotReceiver:
 
         def begun(sink: SnapshotSink) -> None:
             # Here and not after the await, for the same reason as in _write.
-            self._part = _Part(header, sink)
+            self._part = _PartialSnapshot(header, sink)
             if self._stopped or not self._serving:
                 self._keep_for_resume()
 
@@ -190,7 +189,7 @@ class SnapshotReceiver:
             raise _Refused(Outcome.FAILED, "this member is stopping")
         return self._part
 
-    async def _receive_pieces(self, part: _Part, pipe: Pipe) -> None:
+    async def _receive_pieces(self, part: _PartialSnapshot, pipe: Pipe) -> None:
         stall_s = self._config.snapshot_stall_s
         async with asyncio.timeout(stall_s):
             await pipe.send(encode(SnapshotAccept(part.number, part.position)))
@@ -208,12 +207,11 @@ class SnapshotReceiver:
                 raise _Refused(Outcome.DAMAGED, f"unexpected frame after piece {part.number}")
             await self._write(part, frame)
 
-    async def _write(self, part: _Part, piece: SnapshotPiece) -> None:
+    async def _write(self, part: _PartialSnapshot, piece: SnapshotPiece) -> None:
         def written(_: Any) -> None:
             # Here and not after the await, which may never return although the sink has the piece.
             part.number, part.position = piece.number, piece.position
             part.data_bytes += len(piece.data)
-            self._stats.snapshot_bytes_received += len(piece.data)
 
         if not piece.data:
             # A heartbeat from a sender that is skipping over data it need not send.
@@ -221,7 +219,7 @@ class SnapshotReceiver:
             return
         await self._call(lambda: part.sink.write(piece.data), written)
 
-    def _finish(self, node_id: NodeId, part: _Part) -> asyncio.Future[SnapshotResult]:
+    def _finish(self, node_id: NodeId, part: _PartialSnapshot) -> asyncio.Future[SnapshotResult]:
         """Have the complete state checked and offered, whether or not the sender waits for that. If the node
         stops first, the future is cancelled."""
         result: asyncio.Future[SnapshotResult] = asyncio.get_running_loop().create_future()
@@ -263,7 +261,7 @@ class SnapshotReceiver:
         then. Raises _Refused if `job` raises."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def over(result: Any, error: BaseException | None) -> None:
+        def on_done(result: Any, error: BaseException | None) -> None:
             if error is None:
                 done(result)
             if future.done():
@@ -273,7 +271,7 @@ class SnapshotReceiver:
             else:
                 future.set_exception(_refusal(error))
 
-        self._worker.submit(job, over)
+        self._worker.submit(job, on_done)
         await future
 
     def _keep_for_resume(self) -> None:
@@ -286,7 +284,7 @@ class SnapshotReceiver:
             loop = asyncio.get_running_loop()
             part.expiry = loop.call_later(self._config.snapshot_keep_s, self._expire, part)
 
-    def _expire(self, part: _Part) -> None:
+    def _expire(self, part: _PartialSnapshot) -> None:
         if self._part is part and not self._serving:
             logger.info(
                 "discarding the partial snapshot at %d: its transfer was not resumed", part.meta.index

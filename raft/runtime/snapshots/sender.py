@@ -14,7 +14,7 @@ log. A member that needs another snapshot all the same is *outpaced*: more is wr
 If the state machine has checkpoints, a member is sent one first. If that is refused or cannot be read, the
 member gets ordinary snapshots until one has arrived.
 
-A transfer works in short bursts on the event loop (pacer.py). The state machine holds the state; only
+A transfer works in short bursts on the event loop (`Pacer`). The state machine holds the state; only
 one piece is in memory at a time.
 
 If this node crashes, the receiver keeps the partial snapshot for a while and then discards it, because the
@@ -27,7 +27,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from raft.core.errors import Compacted, Unavailable
@@ -35,7 +35,6 @@ from raft.core.term_history import TermHistory
 from raft.core.types import LogIndex, LogReader, Membership, NodeId, SnapshotMeta
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import RandomBits
-from raft.runtime.snapshots.pacer import Pacer
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSource, has_checkpoints
 from raft.runtime.stats import NodeStats
 from raft.transport.codec import CodecError
@@ -63,6 +62,41 @@ HEARTBEATS_PER_STALL = 4
 _FINAL = frozenset({Outcome.INSTALLED, Outcome.NOT_NEEDED})
 _REFUSED = frozenset({Outcome.DAMAGED, Outcome.FAILED})
 
+BURST_WORK_S: Final = 0.004
+BURST_CHUNKS_MAX: Final = 8
+"""Limits the time for writing to the network, which is not measured as work."""
+AHEAD_S_MAX: Final = 0.02
+"""How far a burst may get ahead of the rate limit."""
+
+
+class Pacer:
+    """Keeps one transfer below a rate limit, and its work below half of the event loop's time.
+
+    A timer takes two iterations of the loop, which are long on a busy member. So after a burst of chunks the
+    sender yields for one iteration, and sleeps only if that was too short.
+    """
+
+    def __init__(self, bytes_per_s_max: int) -> None:
+        self._bytes_per_s_max = bytes_per_s_max
+        self._clock = asyncio.get_running_loop().time
+        self._begin_burst()
+
+    def _begin_burst(self) -> None:
+        self._began_s = self._clock()
+        self._worked_s = self._due_s = 0.0
+        self._chunks = 0
+
+    async def after_chunk(self, size_bytes: int, worked_s: float) -> None:
+        """Count a chunk that took `worked_s` to produce, and sleep if it ends a burst."""
+        self._chunks += 1
+        self._worked_s += worked_s
+        self._due_s += size_bytes / self._bytes_per_s_max
+        if self._chunks >= BURST_CHUNKS_MAX or self._worked_s >= BURST_WORK_S or self._due_s >= AHEAD_S_MAX:
+            await asyncio.sleep(0)
+            if (left_s := self._began_s + max(2 * self._worked_s, self._due_s) - self._clock()) > 0:
+                await asyncio.sleep(left_s)
+            self._begin_burst()
+
 
 class Pin(NamedTuple):
     """The part of the log that members need after their snapshots."""
@@ -72,7 +106,7 @@ class Pin(NamedTuple):
     """How much of the snapshot has been sent."""
 
 
-class _Held:
+class _OutgoingSnapshot:
     """A snapshot that is being sent, or is kept for the next attempt."""
 
     __slots__ = ("expiry", "has_progressed", "header", "kept_until_s", "meta", "sent", "source")
@@ -96,7 +130,13 @@ class _Held:
 
 class SnapshotSender:
     """Sends snapshots, and retries with backoff. Owned by the driver; all methods run on the event loop's
-    thread."""
+    thread.
+
+    `log` is the core's view, which knows of a snapshot that is replacing the log; the log on disk may still
+    have an entry of another term at that index. `is_lost` returns whether the local state is unusable.
+    `ended(member, index)` is called when an attempt is over: `index` is the index up to which the member says
+    that it has everything, or 0 after a failure, and then only after a backoff.
+    """
 
     def __init__(
         self,
@@ -113,10 +153,6 @@ class SnapshotSender:
         match_index_of: Callable[[NodeId], LogIndex],
         ended: Callable[[NodeId, LogIndex], None],
     ) -> None:
-        """`log`: as the core sees it, which knows of a snapshot that is replacing the log. The log on disk
-        may still have an entry of another term at that index. `is_lost`: whether the state here cannot be
-        used. `ended(member, index)` is called when an attempt is over: `index` is the index up to which the
-        member says that it has everything, or 0 after a failure, and then only after a backoff."""
         self._machine = machine
         self._log = log
         self._membership_at = membership_at
@@ -128,10 +164,10 @@ class SnapshotSender:
         self._is_lost = is_lost
         self._match_index_of = match_index_of
         self._ended = ended
-        self.objection: Callable[[NodeId], Awaitable[str]] | None = None
-        """Returns why the state must not be sent to a member now, or an empty string."""
+        self.veto: Callable[[NodeId], Awaitable[str | None]] | None = None
+        """Returns why the state must not be sent to a member now, or None."""
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
-        self._held: dict[NodeId, _Held] = {}
+        self._held: dict[NodeId, _OutgoingSnapshot] = {}
         self._arrived: dict[NodeId, tuple[Pin, asyncio.TimerHandle]] = {}
         """For each member that catches up after a snapshot: what it needs, and the next check's timer."""
         self.outpaced: set[NodeId] = set()
@@ -234,7 +270,7 @@ class SnapshotSender:
 
     async def _attempt(self, node_id: NodeId, index: LogIndex) -> tuple[Outcome | None, str]:
         """Return how the attempt ended, and why; None if the other side may have a part of the state."""
-        if self.objection is not None and (reason := await self.objection(node_id)):
+        if self.veto is not None and (reason := await self.veto(node_id)):
             return None, reason
         try:
             # The pipe comes first, so that no state is held for a member that is down.
@@ -252,7 +288,7 @@ class SnapshotSender:
             # out, since it may quote data. As after a refusal, the snapshot is released and not resumed.
             return Outcome.FAILED, f"the state could not be read: {type(error).__name__}"
 
-    def _hold(self, node_id: NodeId, index: LogIndex) -> _Held | None:
+    def _hold(self, node_id: NodeId, index: LogIndex) -> _OutgoingSnapshot | None:
         now_s = asyncio.get_running_loop().time()
         held = self._held.get(node_id)
         if held is not None:
@@ -274,11 +310,11 @@ class SnapshotSender:
         source = machine.open_checkpoint() if self._gets_checkpoint(node_id) else machine.open_snapshot()
         meta = SnapshotMeta(source.index, term, self._membership_at(source.index))
         header = SnapshotHeader(self._random_bits(64) or 1, meta, self._terms_through(source.index).starts)
-        held = _Held(source, header, now_s + self._config.snapshot_keep_s)
+        held = _OutgoingSnapshot(source, header, now_s + self._config.snapshot_keep_s)
         self._held[node_id] = held
         return held
 
-    async def _transfer(self, pipe: Pipe, held: _Held) -> tuple[Outcome | None, str]:
+    async def _transfer(self, pipe: Pipe, held: _OutgoingSnapshot) -> tuple[Outcome | None, str]:
         stall_s = self._config.snapshot_stall_s
         async with asyncio.timeout(stall_s):
             await pipe.send(encode(held.header))
@@ -295,7 +331,7 @@ class SnapshotSender:
         answer = asyncio.ensure_future(_receive(pipe))
         try:
             if not await self._send_pieces(pipe, held, number, reply.position, answer):
-                # The other side needs no more, one way or the other.
+                # The receiver has answered early: it needs no more pieces.
                 return _result(await answer)
             async with asyncio.timeout(stall_s):
                 await pipe.send(encode(SnapshotEnd(len(held.sent) - 1, held.sent[-1][0])))
@@ -310,7 +346,12 @@ class SnapshotSender:
         return outcome, text
 
     async def _send_pieces(
-        self, pipe: Pipe, held: _Held, number: int, position: bytes, answer: asyncio.Future[object]
+        self,
+        pipe: Pipe,
+        held: _OutgoingSnapshot,
+        number: int,
+        position: bytes,
+        answer: asyncio.Future[object],
     ) -> bool:
         """Send the pieces after `number`. Return False if an answer came before the end."""
         clock = asyncio.get_running_loop().time
@@ -342,7 +383,6 @@ class SnapshotSender:
             if chunk.data:
                 held.kept_until_s = last_sent_s + self._config.snapshot_keep_s
                 held.has_progressed = True
-                self._stats.snapshot_bytes_sent += len(chunk.data)
             await pacer.after_chunk(len(chunk.data), worked_s)
         return False
 
@@ -355,7 +395,7 @@ class SnapshotSender:
             loop = asyncio.get_running_loop()
             held.expiry = loop.call_at(held.kept_until_s, self._expire, node_id, held)
 
-    def _expire(self, node_id: NodeId, held: _Held) -> None:
+    def _expire(self, node_id: NodeId, held: _OutgoingSnapshot) -> None:
         if self._held.get(node_id) is held:
             self._release(node_id)
             self.outpaced.discard(node_id)

@@ -8,25 +8,22 @@ lacks nothing. So the member asks: the leader first, then the others in turn, un
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
-from raft.common.plugins import Plugins
 from raft.core.messages import StateRequest
 from raft.core.raw_node import RawNode
 from raft.core.ready import Role, SnapshotFinished
-from raft.core.types import LogIndex, LogReader, NodeId
-from raft.runtime.applier import Applier
+from raft.core.types import LogIndex, NodeId
 from raft.runtime.config import NodeConfig
 from raft.runtime.factories import RandomBits
-from raft.runtime.log_writer import LogWriter
-from raft.runtime.proposals.table import Proposals
-from raft.runtime.snapshots.installer import Installer, InstallNotes
+from raft.runtime.snapshots.installer import Installer
 from raft.runtime.snapshots.receiver import SnapshotReceiver
-from raft.runtime.snapshots.sender import Pin, SnapshotSender
+from raft.runtime.snapshots.sender import SnapshotSender
 from raft.runtime.state_machine import SnapshotMachine
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import Worker
+from raft.storage.past_terms import PastTerms
 from raft.transport.interface import Transport
 
 logger = logging.getLogger(__name__)
@@ -37,58 +34,36 @@ harm."""
 
 
 class Snapshots:
-    """The driver's interface to snapshots. All methods run on the event loop's thread."""
+    """The driver's interface to snapshots. All methods run on the event loop's thread. `others` returns the
+    other members."""
 
     def __init__(
         self,
         machine: SnapshotMachine,
         *,
-        is_lost: bool,
+        installer: Installer,
         config: NodeConfig,
         core: RawNode,
-        log: LogReader,
-        applier: Applier,
-        proposals: Proposals,
-        writer: LogWriter,
-        notes: InstallNotes,
+        terms: PastTerms,
         others: Callable[[], Sequence[NodeId]],
         transport: Transport,
         worker: Worker,
         random_bits: RandomBits,
         stats: NodeStats,
-        plugins: Plugins,
         wake: Callable[[], None],
-        installed: Callable[[], None],
-        failed: Callable[[BaseException], None],
     ) -> None:
-        """See Installer, SnapshotSender and Driver. `others` returns the other members."""
         self._core = core
         self._transport = transport
         self._wake = wake
-        self.installer = Installer(
-            machine,
-            is_lost=is_lost,
-            core=core,
-            log=log,
-            applier=applier,
-            proposals=proposals,
-            writer=writer,
-            notes=notes,
-            worker=worker,
-            stats=stats,
-            plugins=plugins,
-            wake=wake,
-            installed=installed,
-            failed=failed,
+        self.installer = installer
+        self.receiver = SnapshotReceiver(
+            machine, worker=worker, installer=installer, config=config, stats=stats, others=others
         )
-        self._receiver = SnapshotReceiver(
-            machine, worker=worker, installer=self.installer, config=config, stats=stats, others=others
-        )
-        self._sender = SnapshotSender(
+        self.sender = SnapshotSender(
             machine,
             log=core.view.log,
             membership_at=core.view.membership_at,
-            terms_through=lambda index: notes.terms.through(index, core.view.log),
+            terms_through=lambda index: terms.through(index, core.view.log),
             config=config,
             transport=transport,
             random_bits=random_bits,
@@ -102,39 +77,18 @@ class Snapshots:
         """Returns the members that may be asked for their state now."""
         self._ask_turn = 0
         self._ask_in_ticks = 0
-        # What the driver calls directly.
-        self.append_held_back = self.installer.append_held_back
-        self.log_replaced = self.installer.log_replaced
-        self.serve = self._receiver.serve
-        self.want = self._sender.want
-        self.member_connected = self._sender.member_connected
 
     @property
     def is_lost(self) -> bool:
         return self.installer.is_lost
 
     @property
-    def needed_index(self) -> LogIndex:
-        return self.installer.needed_index
-
-    @property
-    def pin(self) -> Pin | None:
-        return self._sender.pin
-
-    @property
     def outpaced(self) -> frozenset[NodeId]:
-        return frozenset(self._sender.outpaced if self._core.view.role is Role.LEADER else ())
-
-    def unpin_arrived(self) -> None:
-        self._sender.unpin_arrived()
-
-    def check_before_sending(self, objection: Callable[[NodeId], Awaitable[str]]) -> None:
-        """Send a member no snapshot while `objection` returns a reason against it."""
-        self._sender.objection = objection
+        return frozenset(self.sender.outpaced if self._core.view.role is Role.LEADER else ())
 
     def tick(self) -> None:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
-        if not self.is_lost or self.installer.is_busy or self._receiver.is_receiving:
+        if not self.is_lost or self.installer.is_busy or self.receiver.is_receiving:
             return
         self._ask_in_ticks -= 1
         if self._ask_in_ticks > 0:
@@ -146,25 +100,23 @@ class Snapshots:
         leader = self._core.view.leader
         turn = self._ask_turn
         self._ask_turn += 1
-        whom = leader if turn % 2 == 0 and leader in others else others[turn // 2 % len(others)]
+        donor = leader if turn % 2 == 0 and leader in others else others[turn // 2 % len(others)]
         if turn == 0:
             logger.warning("the state here is lost, or this member is new: asking the others for a snapshot")
-        request = StateRequest(self._core.view.node_id, whom, self._core.view.term, self.needed_index)
+        request = StateRequest(
+            self._core.view.node_id, donor, self._core.view.term, self.installer.needed_index
+        )
         self._transport.send([request])
 
     def state_requested(self, request: StateRequest) -> None:
         """Send a snapshot to a member that has lost its state."""
         if request.to == self._core.view.node_id and request.sender in self._others():
-            self._sender.want(request.sender, request.index)
+            self.sender.want(request.sender, request.index)
 
     def stop(self) -> None:
-        """Begin nothing new."""
-        self._receiver.stop()
+        """Stop receiving and installing snapshots. The sender is stopped separately, afterwards."""
+        self.receiver.stop()
         self.installer.stop()
-
-    async def end(self) -> None:
-        """End all sending. To be called after `stop`."""
-        await self._sender.stop()
 
     def _match_index_of(self, node_id: NodeId) -> LogIndex:
         peers = self._core.view.status().peers

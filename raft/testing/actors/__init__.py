@@ -1,5 +1,1 @@
-"""The users of a simulated cluster: clients that read and write, and operators that change members and
-policies.
-
-Begin with clients.py.
-"""
+"""The users of a simulated cluster: clients, and operators that change the members and the ack policy."""

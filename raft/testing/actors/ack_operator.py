@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class AckOperator:
-    """Sets policies until the faults stop, and counts what comes of them."""
+    """Sets policies until the faults stop, and counts the outcomes."""
 
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
@@ -56,8 +56,8 @@ class AckOperator:
         world, random = self._world, self._random
         nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
         leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_in]
-        some = leaders if leaders and random.random() < 0.8 else nodes
-        return random.choice(some) if some else None
+        candidates = leaders if leaders and random.random() < 0.8 else nodes
+        return random.choice(candidates) if candidates else None
 
     def _set_priority(self) -> None:
         node = self._draw_node()
@@ -145,7 +145,7 @@ class AckOperator:
     # Observations
 
     def stepped(self, node: SimNode) -> None:
-        """Look at a node that has taken a step, after all other checks."""
+        """Update the counters after a node's step, once all other checks have run."""
         counts, core = self._world.counts, node.core
         trace = self._world.cluster.configurations
         if trace.newest_index != self._seen_index:

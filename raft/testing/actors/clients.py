@@ -51,9 +51,9 @@ class Client:
         self._calls += 1
         # Unique over all clients of a run. It is also the value that a put writes.
         number = self._calls * 100 + self._number
-        operation, command, what = self._ask(number)
+        operation, command, description = self._ask(number)
         self._open = operation
-        world.note(node.node_id, "is asked by client {}: {} (call {})", self._number, what, number)
+        world.note(node.node_id, "is asked by client {}: {} (call {})", self._number, description, number)
         timeout = int(self._timeout_ticks() * TICK)
         world.clock.call_later(timeout, self._give_up, operation, node.life)
         node.calls.begin(operation, self, command)
@@ -71,14 +71,14 @@ class Client:
         key = random.randrange(profile.keys)
         if random.random() < profile.read_share:
             return world.answers.invoke(number, key, None, world.clock.now), b"", f"read key {key}"
-        what = f"put {number} at key {key}"
+        description = f"put {number} at key {key}"
         if random.random() < profile.compare_share:
             write = Write(number, WriteKind.COMPARE_AND_PUT, key, self._seen.get(key, 0))
-            what += f" if it is {write.expected}"
+            description += f" if it is {write.expected}"
         else:
             write = Write(number, WriteKind.PUT, key, 0)
         command = encode_write(write, bytes(random.randrange(profile.padding_bytes_max + 1)))
-        return world.answers.invoke(number, key, write, world.clock.now), command, what
+        return world.answers.invoke(number, key, write, world.clock.now), command, description
 
     def _move(self) -> None:
         self._node_id = self._random.choice(sorted(self._world.nodes))
@@ -123,8 +123,8 @@ class Client:
             return
         node = self._world.nodes.get(self._node_id)
         # A node that is not running cannot say what it knows.
-        talks = node is not None and node.life == life and not node.paused
-        self._lost(operation, certain=talks and node is not None and node.calls.give_up(operation))
+        is_responsive = node is not None and node.life == life and not node.paused
+        self._lost(operation, certain=is_responsive and node is not None and node.calls.give_up(operation))
 
     def _lost(self, operation: Operation, *, certain: bool) -> None:
         world = self._world
@@ -157,14 +157,16 @@ class Probe(Client):
         super().__init__(world, number)
         self._node_id = node_id
         self._answered: set[bool] = set()
-        """Has False after a write, and True after a read."""
+        """The kinds of calls that were answered: False for a write, True for a read."""
 
-    def missing(self) -> str:
-        """Return what has not been answered yet, or ""."""
+    def missing(self) -> str | None:
+        """Describe the calls that have not been answered yet, if there are any."""
         if self._stopped or self._node_id not in self._world.cluster.configurations.newest.members:
-            return ""
-        what = [name for is_read, name in enumerate(("write", "read")) if bool(is_read) not in self._answered]
-        return f"node {self._node_id} has answered no {' and no '.join(what)}" if what else ""
+            return None
+        kinds = [
+            name for is_read, name in enumerate(("write", "read")) if bool(is_read) not in self._answered
+        ]
+        return f"node {self._node_id} has answered no {' and no '.join(kinds)}" if kinds else None
 
     def think(self) -> None:
         if len(self._answered) < 2:

@@ -38,10 +38,10 @@ VOTERS_MAX = 6
 
 
 class Operator:
-    """Requests changes again and again until the faults stop."""
+    """Requests changes again and again until the faults stop. `begin` switches a node on, and `end` switches
+    it off."""
 
     def __init__(self, world: World, begin: Callable[[NodeId], None], end: Callable[[NodeId], None]) -> None:
-        """`begin` switches a node on, and `end` switches it off."""
         self._world = world
         self._random = world.split_random()
         self._requests = PendingRequests(world, self._random)
@@ -86,10 +86,10 @@ class Operator:
         counts["changes_committed"] += not before.is_joint
         counts["joint_committed"] += after.is_joint
         counts["joint_ended_by_hand"] += before.is_joint and not before.auto_leave
-        gone = set(after.removed) - set(before.removed)
-        counts["members_removed"] += len(gone)
+        departed = set(after.removed) - set(before.removed)
+        counts["members_removed"] += len(departed)
         nodes = world.cluster.nodes
-        counts["leaders_removed"] += sum(m in nodes and nodes[m].leader_in > 0 for m in gone)
+        counts["leaders_removed"] += sum(m in nodes and nodes[m].leader_in > 0 for m in departed)
         counts["members_learning"] += len(after.learners - before.members)
         counts["members_promoted"] += len(after.voters & before.learners)
         if after.is_joint:
@@ -137,7 +137,7 @@ class Operator:
                 return
             cluster.leaving |= change.removes
         world.counts["changes_asked"] += 1
-        world.note(node.node_id, "is asked for {}; it is in {}", _told(change), described(view))
+        world.note(node.node_id, "is asked for {}; it is in {}", _describe_change(change), described(view))
         self._ask(node, change)
 
     def _ask(self, node: SimNode, change: MembershipChange) -> None:
@@ -152,8 +152,8 @@ class Operator:
         world, random = self._world, self._random
         nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
         leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_in]
-        some = leaders if leaders and random.random() < 0.6 else nodes
-        return random.choice(some) if some else None
+        candidates = leaders if leaders and random.random() < 0.6 else nodes
+        return random.choice(candidates) if candidates else None
 
     def _draw(self, view: Membership) -> MembershipChange:
         random, settings = self._random, self._world.profile.membership
@@ -182,17 +182,19 @@ class Operator:
             case "replace" if fresh:
                 return frozenset(fresh[:1]), none, frozenset(voters[:1])
             case "learn" if learners:
-                some = frozenset(learners[:1])
-                return random.choice(((some, none, none), (some, none, none), (none, none, some)))
+                candidates = frozenset(learners[:1])
+                return random.choice(
+                    ((candidates, none, none), (candidates, none, none), (none, none, candidates))
+                )
             case "learn" if fresh and random.random() < 0.7:
                 return none, frozenset(fresh[:1]), none
             case "learn" if len(voters) > 1:
                 return none, frozenset(voters[:1]), none
             case "several":
                 count = random.randrange(3)
-                gone = frozenset(voters[1:][: random.randrange(1 + len(voters))])
+                departed = frozenset(voters[1:][: random.randrange(1 + len(voters))])
                 learns = frozenset(random.choice(([], fresh[count : count + 1], voters[:1])))
-                return frozenset(fresh[:count]) | frozenset(learners[:1]), learns, gone - learns
+                return frozenset(fresh[:count]) | frozenset(learners[:1]), learns, departed - learns
             case "nonsense":
                 removed = frozenset(view.removed[:1])
                 known = frozenset(voters[:1])
@@ -263,11 +265,11 @@ def _has_members(change: MembershipChange, membership: Membership) -> bool:
     )
 
 
-def _told(change: MembershipChange) -> str:
+def _describe_change(change: MembershipChange) -> str:
     if change.leaves:
         return "leaving the joint configuration"
     names = [("voters", change.voters), ("learners", change.learners), ("removal of", change.removes)]
-    text = ", ".join(f"{what} {sorted(ids)}" for what, ids in names if ids) or "no change"
+    text = ", ".join(f"{label} {sorted(ids)}" for label, ids in names if ids) or "no change"
     return (
         text
         + ("" if change.auto_leave else ", to be left later")

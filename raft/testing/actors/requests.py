@@ -1,4 +1,4 @@
-"""An operator's calls of raft.Node, and the check of their answers."""
+"""An operator's calls to raft.Node, and the check of their results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EXPECTED_ERRORS = (ChangeRefused, NotLeader, OutcomeUnknown, Stopping, TransferF
 
 
 class PendingRequests:
-    """An operator's requests that have not been answered. Sometimes the operator gives one up."""
+    """An operator's pending requests, some of which it cancels at random."""
 
     def __init__(self, world: World, random: Random) -> None:
         self._world = world

@@ -1,4 +1,1 @@
-"""The checkers: they observe the events of a cluster, and raise Violation if a property is violated.
-
-Begin with invariants.py: what must hold after each step. linearizability.py checks the answers to clients.
-"""
+"""The checkers, which observe a cluster and raise Violation. Read invariants.py first."""

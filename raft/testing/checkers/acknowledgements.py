@@ -1,4 +1,4 @@
-"""Checks what raft.Node tells the callers of writes about acknowledgements (ADR 0015).
+"""Checks the acknowledgements that raft.Node reports to the callers of writes (ADR 0015).
 
 A caller is told that its write has the acknowledgements that were asked for, that the policy has degraded, or
 that they are missing. Each answer is compared with the disks of all members and with the configurations that
@@ -20,13 +20,13 @@ from raft.testing.world.interface import World
 
 
 class AckChecker:
-    """Checks what the callers of writes are told."""
+    """Verifies each write's reported acknowledgements against the members' disks."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def check_answer(self, number: int, ack_request: AckRequest | None, said: object) -> None:
-        """Check the answer to a write that was applied. `said` is AckedResult, PolicyUnmet, or the bare
+    def check_answer(self, number: int, ack_request: AckRequest | None, answer: object) -> None:
+        """Check the answer to a write that was applied. `answer` is AckedResult, PolicyUnmet, or the bare
         result if nothing was asked for. Raises Violation."""
         cluster, answers = self._world.cluster, self._world.answers
         index = answers.positions.get(number)
@@ -34,13 +34,13 @@ class AckChecker:
             return  # AnswerChecker reports this.
         entry = cluster.committed[index]
         counts = self._world.counts
-        if isinstance(said, PolicyUnmet):
-            counts["writes_unmet" if said.is_known else "writes_met_unknown"] += 1
-            if said.is_known:
-                self._check_unmet(entry, ack_request or AckRequest(), said)
-        elif isinstance(said, AckedResult):
-            counts["writes_met" if said.is_met else "writes_lifted"] += 1
-            self._check_acked(entry, ack_request or AckRequest(), said)
+        if isinstance(answer, PolicyUnmet):
+            counts["writes_unmet" if answer.is_known else "writes_met_unknown"] += 1
+            if answer.is_known:
+                self._check_unmet(entry, ack_request or AckRequest(), answer)
+        elif isinstance(answer, AckedResult):
+            counts["writes_met" if answer.is_met else "writes_lifted"] += 1
+            self._check_acked(entry, ack_request or AckRequest(), answer)
         elif not self._is_met(entry) and not self._is_lifted(entry):
             raise self._violation(entry, "is acknowledged, and the policy was neither met nor degraded")
 
@@ -88,25 +88,27 @@ class AckChecker:
 
     # The answers
 
-    def _check_acked(self, entry: Entry, ack_request: AckRequest, said: AckedResult) -> None:
+    def _check_acked(self, entry: Entry, ack_request: AckRequest, answer: AckedResult) -> None:
         others = self._others(entry)
-        if (said.index, said.term) != (entry.index, entry.term):
-            raise self._violation(entry, f"is reported as entry {said.index} of term {said.term}")
-        if said.acked > len(others):
-            raise self._violation(entry, f"is reported on {said.acked} members, but is on {sorted(others)}")
+        if (answer.index, answer.term) != (entry.index, entry.term):
+            raise self._violation(entry, f"is reported as entry {answer.index} of term {answer.term}")
+        if answer.acked > len(others):
+            raise self._violation(entry, f"is reported on {answer.acked} members, but is on {sorted(others)}")
         # Without the policy `acked` counts by the policy's stage, which may be the later one.
-        got = said.acked if said.is_met else len(others)
-        if said.needed < ack_request.replicas or got < ack_request.replicas:
-            raise self._violation(entry, f"needed {ack_request.replicas}, and got {got} of {said.needed}")
-        if said.is_met and not self._is_met(entry, ack_request):
-            raise self._violation(entry, f"is reported as met by {said.acked} of {said.needed}, and is not")
-        if not said.is_met and not self._is_lifted(entry):
+        got = answer.acked if answer.is_met else len(others)
+        if answer.needed < ack_request.replicas or got < ack_request.replicas:
+            raise self._violation(entry, f"needed {ack_request.replicas}, and got {got} of {answer.needed}")
+        if answer.is_met and not self._is_met(entry, ack_request):
+            raise self._violation(
+                entry, f"is reported as met by {answer.acked} of {answer.needed}, and is not"
+            )
+        if not answer.is_met and not self._is_lifted(entry):
             raise self._violation(entry, "is acknowledged as not met, but no committed policy allows that")
 
-    def _check_unmet(self, entry: Entry, ack_request: AckRequest, said: PolicyUnmet) -> None:
+    def _check_unmet(self, entry: Entry, ack_request: AckRequest, answer: PolicyUnmet) -> None:
         others = self._others(entry)
-        if said.acked > len(others):
-            raise self._violation(entry, f"is reported on {said.acked} members, but is on {sorted(others)}")
+        if answer.acked > len(others):
+            raise self._violation(entry, f"is reported on {answer.acked} members, but is on {sorted(others)}")
         asks = ack_request.asks or any(policy.is_on for policy, _ in self._policies(entry))
         if not asks:
             raise self._violation(entry, "is said not to be where nobody wanted it")

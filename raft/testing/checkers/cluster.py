@@ -78,7 +78,7 @@ class NodeRecord:
 
     node_id: NodeId
     configurations: ConfigurationHistory
-    """Those of `log`."""
+    """The configurations in `log`."""
     log: list[Entry] = field(default_factory=lambda: [NO_ENTRY])
     """Everything that its core asked to append, durable or not."""
     durable: list[Entry] = field(default_factory=lambda: [NO_ENTRY])
@@ -99,7 +99,7 @@ class NodeRecord:
     is_state_lost: bool = False
     """Whether its durable state is gone although the log begins after it."""
     is_state_unusable: bool = False
-    """Whether nobody knows which entries its state has. It can give such a state to nobody."""
+    """Whether it is unknown which entries its state has. Such a state cannot be sent to others."""
     offered_index: LogIndex = 0
     """Index of the newest snapshot that arrived. It is committed, whoever says so."""
     up: bool = False
@@ -164,7 +164,7 @@ class Cluster:
         self.newly_committed: list[Entry] = []
         """Entries committed since this was last taken, for AnswerChecker."""
         self.configurations = ConfigurationHistory(self.initial)
-        """Those of the committed log."""
+        """The configurations in the committed log."""
         self.outgoing_index: LogIndex = 0
         """While the newest committed configuration is joint: the index up to which its outgoing half was
         needed. Entries after the leave need only the other half."""
@@ -173,7 +173,7 @@ class Cluster:
         self.members_recovered = 0
         """How often a member recovered what its disk had lost."""
         self.leaving: set[NodeId] = set()
-        """Nodes that somebody has asked to remove, whatever came of it: nobody may rely on their states."""
+        """Nodes whose removal was requested, successfully or not. Their states may not be relied on."""
 
     # What the nodes report
 

@@ -273,15 +273,15 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
     trace = record.configurations
     index = trace.index_at(entry.index - 1)
     before, after = trace.at(index), trace.at(entry.index)
-    wrong = ""
+    problem = None
     is_state = after.ack.state is not before.ack.state and replace(after, ack=before.ack) == before
     need_not_wait = (is_state and after.ack.policy == before.ack.policy) or is_bookkeeping(
         trace.at(record.commit_index), before
     )
     if index > record.commit_index and not need_not_wait:
-        wrong = "is not committed"
+        problem = "is not committed"
     elif record.log[record.commit_index].term != entry.term:
-        wrong = "was followed by no committed entry of this term"
+        problem = "was followed by no committed entry of this term"
     elif (
         before.is_joint
         and not is_state
@@ -291,22 +291,22 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
             or after.learners != before.learners | before.learners_next
         )
     ):
-        wrong = "ends in another one"
+        problem = "ends in another one"
     elif (
         not before.is_joint
         and not is_state
         and after.voters_outgoing != (before.voters if after.voters != before.voters else frozenset())
     ):
-        wrong = "has other voters, and is not left jointly"
+        problem = "has other voters, and is not left jointly"
     elif not before.members - after.members <= set(after.removed) or not set(before.removed) <= set(
         after.removed
     ):
-        wrong = "had members that are forgotten"
-    if wrong or after.members & set(before.removed):
+        problem = "had members that are forgotten"
+    if problem or after.members & set(before.removed):
         raise Violation(
             "one_change_at_a_time",
             f"node {record.node_id} appends {described(after)} at {entry[:2]}; {described(before)} at {index}"
-            f" {wrong or 'has removed one of these'}; the commit index is {record.commit_index}",
+            f" {problem or 'has removed one of these'}; the commit index is {record.commit_index}",
         )
 
 

@@ -13,7 +13,8 @@ from raft.testing.nodes.state_machine import DurableState, KeyValueMachine
 
 class KeyValueApplication:
     """An Application (world/interface.py): a key-value machine on each node. AnswerChecker knows what they
-    must contain."""
+    must contain. `chunk_bytes` is the chunk size of snapshots, and `ignored` names invariants that are not
+    checked."""
 
     is_durable = False
     can_snapshot = True
@@ -21,7 +22,6 @@ class KeyValueApplication:
     def __init__(
         self, answers: AnswerChecker, chunk_bytes: int, ignored: frozenset[str] = frozenset()
     ) -> None:
-        """`chunk_bytes`: chunk size of snapshots. `ignored`: as for Cluster."""
         self._answers = answers
         self._chunk_bytes = chunk_bytes
         self._ignored = ignored
@@ -47,13 +47,13 @@ class KeyValueApplication:
     def lose_state(self, node_id: NodeId) -> None:
         self._durable_states[node_id] = DurableState()
 
-    def check_state(self, node_id: NodeId, machine: StateMachine, what: str) -> None:
+    def check_state(self, node_id: NodeId, machine: StateMachine, description: str) -> None:
         assert isinstance(machine, KeyValueMachine)
         expected = self._answers.state(machine.applied_index)
         if machine.state != expected and "state_follows_the_log" not in self._ignored:
             found = f"{machine.state} at {machine.applied_index}"
             raise Violation(
-                "state_follows_the_log", f"node {node_id}: {what} is {found}, the log gives {expected}"
+                "state_follows_the_log", f"node {node_id}: {description} is {found}, the log gives {expected}"
             )
 
     def crashed(self, node_id: NodeId) -> None:

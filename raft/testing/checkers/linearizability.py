@@ -58,8 +58,8 @@ class KeyHistory:
 
     positions: list[LogIndex] = field(default_factory=lambda: [0])
     values: list[int] = field(default_factory=lambda: [ABSENT])
-    turns: dict[int, int] = field(default_factory=lambda: {ABSENT: 0})
-    """By value: its place in the two lists. No value is ever written twice."""
+    offsets: dict[int, int] = field(default_factory=lambda: {ABSENT: 0})
+    """The offset of each value in the two lists. No value is ever written twice."""
 
 
 class AnswerChecker:
@@ -115,15 +115,15 @@ class AnswerChecker:
     def read_returned(self, operation: Operation, value: int) -> None:
         """A linearizable read answered `value`."""
         history = self.keys.setdefault(operation.key, KeyHistory())
-        turn = history.turns.get(value)
-        if turn is None:
+        offset = history.offsets.get(value)
+        if offset is None:
             detail = f"it answered {value}, which no committed write has put there"
             raise self._violation("reads_are_linearizable", operation, detail)
-        position = max(history.positions[turn], operation.floor)
-        if turn + 1 < len(history.positions) and history.positions[turn + 1] <= position:
+        position = max(history.positions[offset], operation.floor)
+        if offset + 1 < len(history.positions) and history.positions[offset + 1] <= position:
             newest = bisect_right(history.positions, operation.floor) - 1
             detail = (
-                f"it answered {value}, overwritten at {history.positions[turn + 1]}; position"
+                f"it answered {value}, overwritten at {history.positions[offset + 1]}; position"
                 f" {operation.floor} was past when it began, with {history.values[newest]}"
             )
             raise self._violation("reads_are_linearizable", operation, detail)
@@ -149,7 +149,7 @@ class AnswerChecker:
         applied = write.kind == WriteKind.PUT or before == write.expected
         self.results[write.number] = WriteResult(applied, before)
         if applied:
-            history.turns[write.number] = len(history.values)
+            history.offsets[write.number] = len(history.values)
             history.positions.append(index)
             history.values.append(write.number)
 
@@ -158,11 +158,11 @@ class AnswerChecker:
         through `index`."""
         found = {}
         for key, history in sorted(self.keys.items()):
-            turns = len(history.positions) if index is None else bisect_right(history.positions, index)
-            found[key] = history.values[turns - 1]
+            offsets = len(history.positions) if index is None else bisect_right(history.positions, index)
+            found[key] = history.values[offsets - 1]
         return {key: value for key, value in found.items() if value != ABSENT}
 
     @staticmethod
     def _violation(rule: str, operation: Operation, detail: str) -> Violation:
-        what = f"write {operation.number}" if operation.write is not None else f"read {operation.number}"
-        return Violation(rule, f"{what} of key {operation.key}, begun at {operation.invoked_at}: {detail}")
+        name = f"write {operation.number}" if operation.write is not None else f"read {operation.number}"
+        return Violation(rule, f"{name} of key {operation.key}, begun at {operation.invoked_at}: {detail}")

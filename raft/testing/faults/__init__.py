@@ -1,4 +1,1 @@
-"""Fault injection: each seed draws a profile, which determines the faults of its run.
-
-Begin with profile.py. injector.py carries out most of it.
-"""
+"""Fault injection. Each seed draws a fault profile (profile.py), which injector.py carries out."""

@@ -56,14 +56,14 @@ NO_FAULTS = EnvironmentFaults()
 def draw_environment(random: Random) -> EnvironmentFaults:
     """Draw some kinds of these faults. No kind is in every seed (swarm testing, as in profile.py)."""
     stalls, slow, skewed, shaped = (random.random() < share for share in (0.4, 0.3, 0.4, 0.6))
-    some = random.sample(NO_FAULTS.shapes, random.choice((1, 2, len(NO_FAULTS.shapes))))
+    shapes = random.sample(NO_FAULTS.shapes, random.choice((1, 2, len(NO_FAULTS.shapes))))
     drawn = EnvironmentFaults(
         stall_ticks=random.choice((10.0, 30.0, 100.0)),
         stall_ticks_max=random.choice((3.0, 15.0, STALL_TICKS_MAX)),
         slow_node_ticks=random.choice((15.0, 40.0)),
         speeds=random.choice((1.1, 1.5, SPEED_MAX)),
         shape_ticks=random.choice((10.0, 30.0, 80.0)),
-        shapes=tuple(sorted(some)),
+        shapes=tuple(sorted(shapes)),
         garble=GARBLE,
     )
     return replace(

@@ -198,11 +198,12 @@ class FaultInjector:
             self._send_to_the_deposed()
 
     def _halves(self, ids: list[NodeId]) -> list[Link]:
-        """Two groups that do not hear each other. Sometimes one node hears both (a bridge)."""
+        """Split the nodes into two groups that do not hear each other. Sometimes one node hears both (a
+        bridge)."""
         random = self._random
-        some = set(random.sample(ids, random.randrange(1, len(ids))))
+        group = set(random.sample(ids, random.randrange(1, len(ids))))
         bridge = random.choice(ids) if random.random() < 0.3 else 0
-        return [(a, b) for a in ids for b in ids if (a in some) != (b in some) and bridge not in (a, b)]
+        return [(a, b) for a in ids for b in ids if (a in group) != (b in group) and bridge not in (a, b)]
 
     def _by_knowledge(self, node: SimNode, ids: list[NodeId]) -> list[Link]:
         """Separate the nodes that have the newest entry of `node` from those that lack it, if there are
@@ -213,11 +214,11 @@ class FaultInjector:
         return [(a, b) for a in ids for b in ids if (a in known) != (b in known)]
 
     def _isolate(self, ids: list[NodeId]) -> list[Link]:
-        """One node alone: the leader, or any other."""
+        """Isolate one node: the leader, or any other."""
         return both_ways(self._victim().node_id, ids)
 
     def _one_way(self, ids: list[NodeId]) -> list[Link]:
-        """One node that nobody hears, or that hears nobody."""
+        """Cut one node's links in one direction."""
         return self._one_way_of(self._victim().node_id, ids)
 
     def _one_way_of(self, one: NodeId, ids: list[NodeId]) -> list[Link]:
@@ -226,7 +227,7 @@ class FaultInjector:
         return [(other, one) for other in ids if other != one]
 
     def _any_links(self, ids: list[NodeId]) -> list[Link]:
-        """Each direction of each link is cut at random."""
+        """Cut each direction of each link at random."""
         share = self._random.uniform(0.1, 0.8)
         return [(a, b) for a in ids for b in ids if a != b and self._random.random() < share]
 
@@ -288,10 +289,11 @@ class NodeSlowdowns:
 
     None of this loses anything. It moves what a node does to another time: a write returns when its leader
     has long been replaced, a leader learns late that it was deposed, a follower suspects a healthy leader.
+
+    `victim` draws a node, and prefers leaders.
     """
 
     def __init__(self, world: World, victim: Callable[[], SimNode]) -> None:
-        """`victim` draws a node, and prefers leaders."""
         self._world = world
         self._random = world.split_random()
         self._victim = victim
@@ -304,7 +306,7 @@ class NodeSlowdowns:
             self._world.counts["clocks_off"] += len(self._world.nodes)
 
     def _stall(self) -> None:
-        """Let everything that the disk was asked for, or will be asked for, return only after a while (known
+        """Delay all pending and future operations of the disk for a while (known
         bug 31)."""
         world, node = self._world, self._victim()
         longest = world.profile.environment.stall_ticks_max

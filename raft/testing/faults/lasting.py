@@ -35,12 +35,12 @@ NEED_PRE_VOTE = ("deaf", "few_links", "stalled")
 
 SLOW_DISK_FACTOR = 50
 
-FOR_EVER = 1_000_000 * TICK
+FOREVER = 1_000_000 * TICK
 
 
 @dataclass(slots=True)
 class LastingFaults:
-    """What stays broken."""
+    """The nodes and links that stay faulty in the liveness phase."""
 
     kinds: dict[NodeId, str] = field(default_factory=dict)
     links: list[Link] = field(default_factory=list)
@@ -63,18 +63,18 @@ def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
         return lasting
     voters = sorted(membership.voters)
     minority = (len(voters) - 1) // 2
-    some = random.sample(voters, random.randrange(1, minority + 1)) if minority else []
-    if not some or not world.cluster.may_remove(some):
+    victims = random.sample(voters, random.randrange(1, minority + 1)) if minority else []
+    if not victims or not world.cluster.may_remove(victims):
         # Only these may still have what all others have lost.
         return lasting
-    is_patient = profile.core.pre_vote and profile.core.check_quorum
-    for node_id in some:
+    resists_disruption = profile.core.pre_vote and profile.core.check_quorum
+    for node_id in victims:
         kind = random.choice(kinds)
-        if kind in NEED_PRE_VOTE and not is_patient:
+        if kind in NEED_PRE_VOTE and not resists_disruption:
             kind = "cut_off"
         lasting.kinds[node_id] = kind
-    for node_id in some:
-        lasting.links += _links(node_id, lasting.kinds[node_id], some, voters, random)
+    for node_id in victims:
+        lasting.links += _links(node_id, lasting.kinds[node_id], victims, voters, random)
     return lasting
 
 
@@ -91,8 +91,8 @@ def _links(
         return [(other, node_id) for other in others]
     if kind == "few_links":
         # With the members it is linked to, it is one short of a majority.
-        well = [other for other in others if other not in broken]
-        kept = random.sample(well, random.randrange(len(ids) // 2))
+        healthy = [other for other in others if other not in broken]
+        kept = random.sample(healthy, random.randrange(len(ids) // 2))
         return [link for link in both_ways(node_id, ids) if not set(link) & set(kept)]
     return []
 
@@ -106,4 +106,4 @@ def break_node(node: SimNode, kind: str) -> None:
     elif kind == "slow":
         node.slow_disk_factor = SLOW_DISK_FACTOR
     elif kind == "stalled":
-        node.stalled_until = FOR_EVER
+        node.stalled_until = FOREVER

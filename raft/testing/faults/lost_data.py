@@ -31,7 +31,7 @@ BATCHES_LOST = (0, 0, 1, 3, 10)
 
 
 def maybe_lose_data(node: SimNode, directory: str, identity: Identity) -> None:
-    """Perhaps let the disk of `node`, which is down and about to start, lose the end of its log."""
+    """With some probability, truncate or corrupt the log's tail at a node that is about to start."""
     world, random = node.world, node.random
     share = world.profile.lose_data
     if not share or world.faults_stopped or random.random() >= share:

@@ -19,14 +19,14 @@ from typing import TypeAlias
 from raft.core.types import NodeId
 
 Link: TypeAlias = tuple[NodeId, NodeId]
-"""From, to."""
+"""A one-way link: (source, target)."""
 
 Plan: TypeAlias = list[tuple[float, list[Link]]]
 """What is cut, and for what share of the plan's whole length."""
 
 
 def both_ways(one: NodeId, ids: Sequence[NodeId]) -> list[Link]:
-    """One member alone."""
+    """Return the links that isolate one member."""
     return [link for other in ids if other != one for link in ((one, other), (other, one))]
 
 
@@ -36,7 +36,7 @@ def all_but(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:
 
 
 def chain(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """Each is linked to the one before it and the one after it, in random order (known bug 25 b)."""
+    """A chain: each member is linked only to its two neighbours, in random order (known bug 25 b)."""
     order = random.sample(ids, len(ids))
     return all_but({frozenset(pair) for pair in pairwise(order)}, ids)
 
@@ -51,8 +51,8 @@ def bridge(ids: Sequence[NodeId], random: Random) -> list[Link]:
     """Two groups that do not hear each other, and one member that hears both."""
     order = random.sample(ids, len(ids))
     middle, rest = order[0], order[1:]
-    some = set(rest[: len(rest) // 2])
-    return [(a, b) for a in ids for b in ids if middle not in (a, b) and (a in some) != (b in some)]
+    group = set(rest[: len(rest) // 2])
+    return [(a, b) for a in ids for b in ids if middle not in (a, b) and (a in group) != (b in group)]
 
 
 def partial(ids: Sequence[NodeId], random: Random) -> list[Link]:
@@ -97,15 +97,15 @@ def flapping(ids: Sequence[NodeId], random: Random) -> Plan:
 
 def swizzle(ids: Sequence[NodeId], random: Random) -> Plan:
     """Some members are cut off one by one, and reconnected in another order."""
-    some = random.sample(ids, random.randrange(1, len(ids) + 1))
+    group = random.sample(ids, random.randrange(1, len(ids) + 1))
     plan: Plan = []
     clogged: list[NodeId] = []
-    for member in some:
+    for member in group:
         clogged.append(member)
-        plan.append((random.random() / len(some), _clog(clogged, ids)))
-    for member in random.sample(some, len(some)):
+        plan.append((random.random() / len(group), _clog(clogged, ids)))
+    for member in random.sample(group, len(group)):
         clogged.remove(member)
-        plan.append((random.random() / len(some), _clog(clogged, ids)))
+        plan.append((random.random() / len(group), _clog(clogged, ids)))
     return plan
 
 

@@ -338,12 +338,12 @@ def _leaders_last(profile: Profile) -> Profile:
 
 
 def _disks_are_overloaded(profile: Profile) -> Profile:
-    """For leaders that hand over because their disks are slow."""
+    """Slow the disks down, so that leaders hand over."""
     return replace(profile, slow_disk_ticks=20.0, clients=3)
 
 
 def _links_are_overloaded(profile: Profile) -> Profile:
-    """For proposals that are shed: many clients write over thin links."""
+    """Provoke load shedding: many clients write over thin links."""
     network = replace(profile.network, bytes_per_tick=100)
     return replace(
         profile, network=network, clients=24, timeout_ticks=60.0, read_share=0.1, padding_bytes_max=400
@@ -431,8 +431,8 @@ def grows_from_one(profile: Profile, random: Random) -> Profile:
 
 
 def leaders_die_young(profile: Profile, random: Random) -> Profile:
-    """For Figure 8: leaders are struck right after they are elected or have committed, and entries travel one
-    by one, so that logs with tails of many terms meet."""
+    """Provoke the paper's Figure 8: leaders are struck right after they are elected or have committed, and
+    entries travel one by one, so that logs with tails of many terms meet."""
     core = replace(
         profile.core,
         election_timeout_ticks=6,
@@ -459,7 +459,7 @@ def leaders_die_young(profile: Profile, random: Random) -> Profile:
 
 
 def _old_leaders_linger(profile: Profile, random: Random) -> Profile:
-    """For stale reads: leaders are cut off for long without noticing, and clients stay with them."""
+    """Provoke stale reads: leaders are cut off for long without noticing, and clients stay with them."""
     core = replace(profile.core, check_quorum=random.random() < 0.2, election_timeout_ticks=6)
     return replace(
         profile,
@@ -479,8 +479,8 @@ def _old_leaders_linger(profile: Profile, random: Random) -> Profile:
 
 
 def _voters_come_back(profile: Profile, random: Random) -> Profile:
-    """For double votes: many candidates in one term, and voters that crash after the vote and return before
-    the election is over."""
+    """Provoke double votes: many candidates in one term, and voters that crash after the vote and return
+    before the election is over."""
     core = replace(profile.core, pre_vote=False, check_quorum=False, election_timeout_ticks=10)
     return replace(
         profile,
@@ -496,7 +496,7 @@ def _voters_come_back(profile: Profile, random: Random) -> Profile:
 
 
 def draw_short_logs(profile: Profile, random: Random) -> Profile:
-    """For snapshots: logs of a few entries, and nodes that miss many more than these."""
+    """Provoke snapshots: logs of a few entries, and nodes that miss many more than these."""
     core = replace(
         profile.core,
         election_timeout_ticks=random.choice((6, 10)),
@@ -545,8 +545,8 @@ def draw_short_logs(profile: Profile, random: Random) -> Profile:
 
 
 def logs_grow_apart(profile: Profile, random: Random) -> Profile:
-    """For conflicts: a leader that is cut off appends on and on, and first hears of its successor by a
-    snapshot that ends in the middle of its log."""
+    """Provoke log conflicts: a leader that is cut off appends on and on, and first hears of its successor by
+    a snapshot that ends in the middle of its log."""
     core = replace(profile.core, election_timeout_ticks=6, check_quorum=False)
     network = replace(
         profile.network, delay_min=10, delay_max=60, drop=0.0, slow=0.4, slow_max=4 * TICK, in_order=True
@@ -576,7 +576,8 @@ def logs_grow_apart(profile: Profile, random: Random) -> Profile:
 
 
 def _states_are_lost(profile: Profile, random: Random) -> Profile:
-    """For lost states: disks are so slow that a state arrives before the entries of its log are durable."""
+    """Provoke lost states: disks are so slow that a state arrives before the entries of its log are
+    durable."""
     profile = draw_short_logs(profile, random)
     snapshots = replace(
         profile.snapshots,
@@ -590,8 +591,8 @@ def _states_are_lost(profile: Profile, random: Random) -> Profile:
 
 
 def concurrent_changes(profile: Profile, random: Random) -> Profile:
-    """For the errata on membership changes (known bug 41): with an even number of voters, a leader that has
-    just appended a change is cut off with it, and the next leader is asked for another."""
+    """Provoke the errata on membership changes (known bug 41): with an even number of voters, a leader that
+    has just appended a change is cut off with it, and the next leader is asked for another."""
     core = replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1)
     network = replace(
         profile.network,
@@ -626,7 +627,7 @@ def concurrent_changes(profile: Profile, random: Random) -> Profile:
 
 
 def _changes_succeed(profile: Profile, random: Random) -> Profile:
-    """For membership changes that succeed: clients leave time for them, and joining members soon have their
+    """Let membership changes succeed: clients leave time for them, and joining members soon have their
     snapshots."""
     snapshots = replace(
         profile.snapshots,

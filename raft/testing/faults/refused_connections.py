@@ -34,8 +34,8 @@ class Refusals:
         self._world = world
         self._random = random = Random(f"refusals of {seed}")
         is_on = random.random() < SHARE and world.profile.refusals
-        self._told = random.choice((0.5, 1.0)) if is_on else 0.0
-        """Probability that a member which could learn of an end does."""
+        self._report_probability = random.choice((0.5, 1.0)) if is_on else 0.0
+        """Probability that a linked member notices the end of a process."""
         self._wrong_ticks = random.choice((0.0, 20.0, 60.0)) if is_on else 0.0
         self._suspicions: dict[NodeId, tuple[Term, NodeId, int]] = {}
         """Members that suspect their leader: the term, the leader, and which of its lives."""
@@ -44,19 +44,19 @@ class Refusals:
         repeat(self._world, self._random, self._wrong_ticks, self._guess_wrong)
 
     def process_ended(self, node_id: NodeId) -> None:
-        """Let others notice that a process has ended."""
+        """Schedule the reports by which other members notice that a process has ended."""
         world, random = self._world, self._random
-        if not self._told:
+        if not self._report_probability:
             return
         for node in self._others(node_id):
-            if random.random() < self._told:
+            if random.random() < self._report_probability:
                 # Most notice at the same moment, which splits votes.
                 delay = random.randrange(LATE_TICKS_MAX * TICK) if random.random() < 0.3 else TICK // 20
                 world.clock.call_later(delay, self._notify_of_exit, node, node.life, node_id)
 
     def _notify_of_exit(self, node: SimNode, life: int, node_id: NodeId) -> None:
-        gone = self._world.nodes.get(node_id)
-        if node.life == life and (gone is None or not gone.up):
+        ended = self._world.nodes.get(node_id)
+        if node.life == life and (ended is None or not ended.up):
             self._notify(node, node_id)
 
     def _guess_wrong(self) -> None:
@@ -67,20 +67,25 @@ class Refusals:
             of = random.choice(leaders)
         others = self._others(of)
         for node in random.sample(others, min(len(others), random.choice((1, 1, 2, 4)))):
-            is_wrong = world.nodes[of].up
-            world.counts["refusals_wrong"] += self._notify(node, of) and is_wrong
+            is_false_positive = world.nodes[of].up
+            world.counts["refusals_wrong"] += self._notify(node, of) and is_false_positive
 
     def _notify(self, node: SimNode, node_id: NodeId) -> bool:
         world = self._world
-        network, told = world.network, node.node_id
-        if not node.up or node.paused or network.is_cut(told, node_id) or network.is_cut(node_id, told):
+        network, observer = world.network, node.node_id
+        if (
+            not node.up
+            or node.paused
+            or network.is_cut(observer, node_id)
+            or network.is_cut(node_id, observer)
+        ):
             return False
         world.counts["refusals_told"] += 1
-        world.note(told, "is refused a connection by node {}", node_id)
+        world.note(observer, "is refused a connection by node {}", node_id)
         if node.core.leader == node_id != NO_NODE:
             world.counts["leaders_suspected"] += 1
             leader = world.nodes.get(node_id)
-            self._suspicions[told] = (node.core.term, node_id, leader.life if leader is not None else 0)
+            self._suspicions[observer] = (node.core.term, node_id, leader.life if leader is not None else 0)
         node.transport.missed(node_id)
         return True
 

@@ -50,16 +50,16 @@ def is_grown(world: World) -> bool:
 def cut_off(world: World, node_id: NodeId, ticks: float) -> None:
     """Cut a node off from everybody for a while."""
 
-    def mend() -> None:
+    def heal() -> None:
         # In the liveness phase some links may be cut for good.
         if not world.faults_stopped:
             world.network.heal()
 
     world.network.cut(both_ways(node_id, sorted(world.nodes)))
-    world.clock.call_later(int(ticks * TICK), mend)
+    world.clock.call_later(int(ticks * TICK), heal)
 
 
-class _Data(NamedTuple):
+class _DiskImage(NamedTuple):
     """A data directory (the log and everything beside it) and the state."""
 
     disk: MemoryDisk
@@ -68,10 +68,10 @@ class _Data(NamedTuple):
     """Whether the state must come from another member."""
 
 
-class _Own(NamedTuple):
+class _Original(NamedTuple):
     """What a node had before its disk was replaced."""
 
-    data: _Data
+    data: _DiskImage
     record: NodeRecord
 
 
@@ -81,18 +81,18 @@ class ReplacedDisks:
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self._world = node.world
-        self._copies: list[tuple[int, _Data]] = []
+        self._copies: list[tuple[int, _DiskImage]] = []
         """Each with the id of the last start before it was made."""
-        self._own: _Own | None = None
+        self._original: _Original | None = None
         """Set while the disk is replaced."""
         self.is_empty = False
         """Whether this life began with an empty disk instead of the node's own."""
-        self._is_over = False
+        self._should_restore = False
         """Whether the node gets its own disk back at the next start."""
         self.history: SecondHistory | None = None
         """The history that the node writes alone."""
         self.place = 1
-        """Identifies the disk: a copy is at another place."""
+        """Stands for the inode numbers of the disk, which differ in a copy."""
 
     @property
     def has_copy(self) -> bool:
@@ -101,7 +101,7 @@ class ReplacedDisks:
     def starts(self) -> None:
         """Perhaps replace the disk of a node that has run before and is about to start."""
         node, world = self._node, self._world
-        if self._is_over or self.is_empty:
+        if self._should_restore or self.is_empty:
             self._restore_disk()
             return
         share = world.profile.older_disks
@@ -115,14 +115,14 @@ class ReplacedDisks:
             if world.profile.membership.is_fixed:
                 self._copies.clear()
         else:
-            self._change("disks_emptied", _Data(MemoryDisk(), DurableState()))
+            self._change("disks_emptied", _DiskImage(MemoryDisk(), DurableState()))
             self.is_empty = True
             if world.profile.membership.only_grows:
                 self._begin_history(1)
             elif not node.is_remembered():
                 self._cut_off_the_others()
 
-    def _older_copies(self) -> list[_Data]:
+    def _older_copies(self) -> list[_DiskImage]:
         """Return the copies that lack the node's last start. The others have lost nothing."""
         return [data for start, data in self._copies if start != self._node.last_start]
 
@@ -146,37 +146,37 @@ class ReplacedDisks:
         has_begun = len(world.cluster.committed) > 1
         return has_begun and is_settled and world.cluster.may_lose_data(node.node_id) and is_met
 
-    def _data(self) -> _Data:
+    def _data(self) -> _DiskImage:
         application = self._world.application
         assert isinstance(application, KeyValueApplication)
         node_id = self._node.node_id
         is_state_lost = self._world.cluster.nodes[node_id].is_state_lost
-        return _Data(self._node.disk, application.durable_state(node_id), is_state_lost)
+        return _DiskImage(self._node.disk, application.durable_state(node_id), is_state_lost)
 
-    def _take(self, data: _Data) -> None:
+    def _take(self, data: _DiskImage) -> None:
         application = self._world.application
         assert isinstance(application, KeyValueApplication)
         self._node.disk.become(data.disk)
         application.put_durable_state(self._node.node_id, data.durable_state)
 
-    def _change(self, what: str, data: _Data) -> None:
+    def _change(self, counter: str, data: _DiskImage) -> None:
         node, world = self._node, self._world
-        self._own = _Own(deepcopy(self._data()), copy(world.cluster.nodes[node.node_id]))
+        self._original = _Original(deepcopy(self._data()), copy(world.cluster.nodes[node.node_id]))
         self._take(data)
         self.place += 1
-        world.counts[what] += 1
-        world.note(node.node_id, "has another disk: {}", what)
+        world.counts[counter] += 1
+        world.note(node.node_id, "has another disk: {}", counter)
         world.cluster.disk_replaced(node.node_id, data.durable_state.index, is_state_lost=data.is_state_lost)
 
     def _restore_disk(self) -> None:
-        node, world, own = self._node, self._world, self._own
-        assert own is not None
-        self._take(own.data)
-        world.cluster.disk_restored(own.record)
+        node, world, original = self._node, self._world, self._original
+        assert original is not None
+        self._take(original.data)
+        world.cluster.disk_restored(original.record)
         world.note(node.node_id, "has its own disk again")
         node.world = world
-        self._own = self.history = None
-        self._is_over = self.is_empty = False
+        self._original = self.history = None
+        self._should_restore = self.is_empty = False
 
     # A second history
 
@@ -189,7 +189,7 @@ class ReplacedDisks:
         return history
 
     def check_leadership(self, core: Raft) -> None:
-        """Look at a core that has taken its inputs. Perhaps it leads because of an older disk."""
+        """Begin a second history if the core has become a leader because of an older disk."""
         node, cluster = self._node, self._world.cluster
         record = cluster.nodes[node.node_id]
         if self.is_empty and self.history is None and core.last_index and core.role is Role.FOLLOWER:
@@ -205,11 +205,11 @@ class ReplacedDisks:
         """Whether the second history ended before anything was written in it. The node would then go on as
         one of the others; for the checkers it rejoins them by a restart with its own disk."""
         if self.history is not None and not self.is_empty and self.history.is_void:
-            self._is_over = True
-        return self._is_over
+            self._should_restore = True
+        return self._should_restore
 
     def ends_by(self, error: RaftError) -> bool:
-        """Whether `error` is how a life with a replaced disk has to end."""
+        """Whether `error` is the expected exit of a process that runs with a replaced disk."""
         is_refused = self.is_empty and isinstance(error, IdentityRefused)
         has_diverged = self.history is not None and isinstance(error, LogsDiverged)
         if self.history is not None and (is_refused or has_diverged):
@@ -226,4 +226,4 @@ class ReplacedDisks:
     def _end_history(self) -> None:
         self._world.note(self._node.node_id, "ends its own history")
         self._world.counts["second_histories_ended"] += 1
-        self._is_over = True
+        self._should_restore = True

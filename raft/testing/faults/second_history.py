@@ -26,10 +26,9 @@ if TYPE_CHECKING:
 
 class SecondHistory:
     """The World of a node that is alone in its history. The network, the clock and the faults are those of
-    `world`."""
+    `world`. `committed` are the entries that the node has committed when this history begins."""
 
     def __init__(self, world: World, node_id: NodeId, committed: Sequence[Entry]) -> None:
-        """`committed`: the entries that the node has committed when this history begins."""
         assert isinstance(world.application, KeyValueApplication)
         self.application = world.application.unchecked()
         self.cluster = _cluster_of(world.cluster, node_id, committed)

@@ -113,9 +113,9 @@ class ClientCalls:
             call.client.connection_lost(call.operation)
             return
         if call.operation.write is not None:
-            said = error or future.result()
-            self._acks.check_answer(call.operation.number, call.ack_request, said)
-            boxed = said.result if isinstance(said, PolicyUnmet | AckedResult) else said
+            answer = error or future.result()
+            self._acks.check_answer(call.operation.number, call.ack_request, answer)
+            boxed = answer.result if isinstance(answer, PolicyUnmet | AckedResult) else answer
             assert isinstance(boxed, Boxed)
             call.client.write_returned(call.operation, boxed.result)
             return
@@ -125,9 +125,7 @@ class ClientCalls:
 
     def _failed(self, call: _Call, error: RaftError) -> None:
         del self._open[call.operation.number]
-        counts = self._node.world.counts
-        counts["writes_refused_for_acks"] += isinstance(error, AcksMissing)
-        counts["proposals_skipped"] += "installed a snapshot" in str(error)
+        self._node.world.counts["writes_refused_for_acks"] += isinstance(error, AcksMissing)
         if isinstance(error, AcksMissing | NotLeader | Overloaded | ProposalTooLarge | Stopping):
             call.client.refused(call.operation)
         else:

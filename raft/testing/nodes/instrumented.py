@@ -1,4 +1,4 @@
-"""How the checkers see a node: its core, log and state machine report what they do.
+"""Instrumented versions of a node's core, log and state machine, which report to the checkers.
 
 Each class here is the real one, and tells checkers/cluster.py what it is asked for and what results.
 Whatever the runtime does in between shows in what reaches these classes, and when.
@@ -116,8 +116,8 @@ class _ReadyObserver:
         before, node.view = node.view, now
         if world.trace is not None:
             is_open = now.effective_index > now.committed_index
-            what = f"at {now.effective_index}" + (", not committed" if is_open else "")
-            world.note(node.node_id, "has the members {}, {}", described(now.effective), what)
+            position = f"at {now.effective_index}" + (", not committed" if is_open else "")
+            world.note(node.node_id, "has the members {}, {}", described(now.effective), position)
         if node.core.role is Role.LEADER and now.effective_index != before.effective_index:
             world.counts["changes_appended"] += 1
             node.world.critical_moment(node)
@@ -133,12 +133,12 @@ class _ReadyObserver:
         if now.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and before is Role.FOLLOWER:
             counts["elections_started"] += 1
         if node.world.trace is not None:
-            whom = f", leader {now.leader}" if now.leader not in (0, node.node_id) else ""
-            node.world.note(node.node_id, "is {} in term {}{}", now.role.value, now.term, whom)
+            leader = f", leader {now.leader}" if now.leader not in (0, node.node_id) else ""
+            node.world.note(node.node_id, "is {} in term {}{}", now.role.value, now.term, leader)
 
 
 class WatchedLog(LogStore):
-    """Made by open_log, which sets `node` right after it."""
+    """A LogStore that reports to the checkers. `node` is set right after `open_log` has created it."""
 
     node: SimNode
 

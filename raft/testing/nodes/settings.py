@@ -1,5 +1,5 @@
 """The settings of a simulated node: those that the library ships, with smaller limits and other timing, so
-that a short run reaches them. An option that is not named here is simulated as users have it."""
+that a short run reaches them. Options that are not named here keep their defaults."""
 
 from __future__ import annotations
 

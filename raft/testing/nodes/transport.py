@@ -60,10 +60,10 @@ class Process(Protocol):
 
 
 class VirtualTransport:
-    """One member's transport, in one of its lives."""
+    """One member's transport, in one of its lives. `find` returns the transport of another member, if it is
+    on the network."""
 
     def __init__(self, process: Process, find: Callable[[NodeId], VirtualTransport | None]) -> None:
-        """`find` returns the transport of another member, if it is on the network."""
         self.process = process
         self.find = find
         self.handler: TransportHandler | None = None
@@ -171,8 +171,7 @@ class VirtualTransport:
         self._exchange_starts(other)
 
     def _refuses_other_disk(self, node_id: NodeId) -> bool:
-        """Whether one of the two remembers another data directory of the other. Then the one that is
-        remembered so ends."""
+        """Whether either member knows the other by a different incarnation. The refused one then exits."""
         other = self.find(node_id)
         if other is None or other.handler is None or self.handler is None:
             return False
@@ -188,8 +187,8 @@ class VirtualTransport:
             self.handler.on_fatal(IdentityRefused(f"{by:x} refuses this member: its disk was wiped"))
 
     def _exchange_starts(self, other: VirtualTransport) -> None:
-        """Exchange what a handshake says about starts (raft/transport/handshake.py). A member is remembered
-        at its start once it has heard what was remembered before."""
+        """Exchange start ids as a handshake does (raft/transport/handshake.py). A member's start id is
+        recorded only after it has learned which one was recorded before."""
         if self.handler is None or other.handler is None:
             return
         if self.process.replaced_disks.is_empty or other.process.replaced_disks.is_empty:
@@ -225,10 +224,10 @@ class VirtualTransport:
         ids = frozenset(peer.node_id for peer in peers)
         if self.process.node_id in ids:
             raise ValueError("a member is not a peer of itself")
-        gone = (self._peers - ids) | frozenset(removed)
+        former_peers = (self._peers - ids) | frozenset(removed)
         self._peers, self.removed = ids, frozenset(removed)
         for link in list(self.links):
-            if not gone.isdisjoint(link.ids):
+            if not former_peers.isdisjoint(link.ids):
                 link.break_("it is no longer a member of this cluster", self)
 
     def _refuse(self, sender: NodeId) -> None:
@@ -351,7 +350,7 @@ class VirtualLink:
         self.near.other, self.far.other = self.far, self.near
         self.task: asyncio.Task[None] | None = None
         """The task that serves the far end."""
-        self.is_over = False
+        self.is_closed = False
         self._world = near.process.world
         self._random = near.process.random
         near.links[self] = far.links[self] = None
@@ -369,7 +368,7 @@ class VirtualLink:
     def _arrive(
         self, target: VirtualPipe, action: Callable[..., None], arguments: tuple[object, ...]
     ) -> None:
-        if self.is_over:
+        if self.is_closed:
             return
         world = self._world
         one, other = self.ids
@@ -383,7 +382,7 @@ class VirtualLink:
 
     def break_(self, cause: str, by: VirtualTransport | None = None) -> None:
         """Break the link. Each end learns of it after a while; `by`, which broke it, at once."""
-        if self.is_over:
+        if self.is_closed:
             return
         self.close()
         self._world.counts["snapshots_broken"] += 1
@@ -405,7 +404,7 @@ class VirtualLink:
 
     def close(self) -> None:
         """Carry nothing from now on."""
-        self.is_over = True
+        self.is_closed = True
         for pipe in (self.near, self.far):
             pipe.transport.links.pop(self, None)
 
@@ -441,8 +440,8 @@ class VirtualLink:
 
 
 class Dial:
-    """The block in which a pipe is open. This is a class because whoever finds an abandoned generator would
-    finish it."""
+    """The context manager of an open pipe. It is a class because the garbage collector would run the cleanup
+    of an abandoned generator."""
 
     def __init__(self, transport: VirtualTransport, node_id: NodeId) -> None:
         self._transport = transport

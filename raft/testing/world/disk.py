@@ -33,7 +33,7 @@ class PowerCutDisk:
         self.unsynced_bytes = 0
 
     def count_operation(self) -> None:
-        """For this module: count an operation that is about to change the disk."""
+        """Count an operation that is about to change the disk."""
         if self._left is None:
             return
         if self._left == 0:

@@ -27,7 +27,9 @@ from math import ceil
 from typing import Any
 from weakref import WeakSet
 
-from raft.runtime.worker import Done, Job
+from raft.runtime.native_worker import StagingWorker
+from raft.runtime.worker import Done, Job, Worker
+from raft.storage.disk import FileWrite
 from raft.testing.checkers.invariants import Violation
 from raft.testing.world.clock import TICK, Time, VirtualClock
 from raft.testing.world.disk import PowerCut
@@ -50,23 +52,25 @@ def outside_of_current_task() -> Iterator[None]:
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """Has what asyncio's tasks, futures, timeouts and locks ask of a loop, and nothing else."""
+    """The minimal event loop that asyncio's tasks, futures, timeouts and locks need.
+
+    `round_delay` draws how long ready callbacks wait for their round. Each reading of the clock advances it
+    by `clock_read_s`, so that work takes time. `died` is called when the callback or job is over in which the
+    process was killed.
+    """
 
     def __init__(
         self,
         clock: VirtualClock,
         *,
         round_delay: Callable[[], Time],
-        look_s: float = 0.0,
+        clock_read_s: float = 0.0,
         died: Callable[[], None] = lambda: None,
     ) -> None:
-        """`round_delay` draws how long ready callbacks wait for their round. `look_s`: each reading of the
-        time moves it on by so much, so that work takes time. `died` is called when the callback or job is
-        over in which the process was killed."""
         self.is_dead = False
         self._clock = clock
         self._round_delay = round_delay
-        self._look_s = look_s
+        self._clock_read_s = clock_read_s
         self._died = died
         self._now_s = 0.0
         self._speed = 1.0
@@ -125,14 +129,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             action()
 
     def finish_callback(self) -> None:
-        """For workers and this class: finish a callback or a job. Raises what was found in it."""
+        """Finish a callback or a worker's job, and raise the first error that was recorded during it."""
         if self.is_dead:
             self._died()
         if self._finding is not None:
             raise self._finding
 
     def add_finding(self, error: BaseException) -> None:
-        """Record a finding. The first one counts."""
+        """Record an error that fails the run. Only the first one is kept."""
         if self._finding is None:
             self._finding = error
 
@@ -142,7 +146,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             gc.collect()
 
     def release(self) -> None:
-        """Let go of the tasks of a dead process. Whatever they still do has no effect."""
+        """Release the tasks of a dead process. Whatever they still do has no effect."""
         running = events._get_running_loop()
         events._set_running_loop(self)
         try:
@@ -157,7 +161,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     # asyncio.AbstractEventLoop
 
     def time(self) -> float:
-        self._now_s = max(self._now_s, self._clock_s()) + self._look_s
+        self._now_s = max(self._now_s, self._clock_s()) + self._clock_read_s
         return self._now_s
 
     def call_soon(  # type: ignore[override]
@@ -277,12 +281,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
 class VirtualWorker:
     """A Worker without a thread. A job happens at one moment, some time after it could have begun, and the
-    loop learns of it some time later."""
+    loop learns of it some time later. `delays` draws the time before and after a job."""
 
     def __init__(
         self, loop: VirtualLoop, clock: VirtualClock, delays: Callable[[], tuple[Time, Time]]
     ) -> None:
-        """`delays` draws the time before and after a job."""
         self._loop = loop
         self._clock = clock
         self._delays = delays
@@ -326,3 +329,27 @@ class VirtualWorker:
 
     def _report(self, done: Done, result: Any, error: BaseException | None) -> None:
         self._loop.call_soon_threadsafe(done, result, error)
+
+
+class VirtualStagingWorker(StagingWorker):
+    """Writes the log as a Linux server does, through `LogStore.stage` and `finish`. A job of a simulated
+    worker makes the system calls, in place of the compiled thread."""
+
+    def __init__(self, jobs: Worker) -> None:
+        super().__init__(jobs, self._submit_write)
+
+    def _submit_write(self, writes: list[FileWrite]) -> None:
+        def write_and_sync() -> None:
+            for file, data, offset in writes:
+                file.write_at(data, offset)
+            file.sync_data()
+
+        def done(_: None, error: BaseException | None) -> None:
+            def sync_s() -> float:
+                if error is not None:
+                    raise error
+                return 0.0
+
+            self._end_write(sync_s)
+
+        self._jobs.submit(write_and_sync, done)

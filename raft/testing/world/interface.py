@@ -1,4 +1,4 @@
-"""What nodes, clients and faults may ask of the simulation around them."""
+"""The interfaces through which nodes, clients and faults use the simulation."""
 
 from __future__ import annotations
 
@@ -39,32 +39,26 @@ class Application(Protocol):
 
     def open_machine(self, node_id: NodeId) -> StateMachine:
         """Open the node's machine with what is on its disk."""
-        ...
 
     def lose_state(self, node_id: NodeId) -> None:
         """Wipe the disk of the node's machine, while the node is down."""
-        ...
 
-    def check_state(self, node_id: NodeId, machine: StateMachine, what: str) -> None:
-        """Raise Violation unless the machine has the state that the log gives at its applied index. `what`
-        says how the machine came to its state."""
-        ...
+    def check_state(self, node_id: NodeId, machine: StateMachine, description: str) -> None:
+        """Raise Violation unless the machine has the state that the log gives at its applied index.
+        `description` says how the machine came to its state."""
 
     def crashed(self, node_id: NodeId) -> None:
         """The node's process has ended, between two calls of its machine."""
-        ...
 
     def check_applied(
         self, node_id: NodeId, machine: StateMachine, entries: Sequence[Entry], results: Sequence[object]
     ) -> None:
         """Raise Violation unless `results` are the right ones for the commands among `entries`."""
-        ...
 
     def open_snapshot(self, node_id: NodeId, machine: SnapshotMachine) -> SnapshotSource: ...
 
     def read(self, machine: StateMachine, key: int) -> int:
         """Answer a client's read."""
-        ...
 
 
 class World(Protocol):
@@ -86,33 +80,26 @@ class World(Protocol):
     @property
     def still_broken(self) -> frozenset[NodeId]:
         """Nodes that stay broken in the liveness phase (faults/lasting.py), and need not work."""
-        ...
 
     def split_random(self) -> Random:
         """Return a new random generator, so that its user does not disturb the others."""
-        ...
 
     def send(self, message: Message) -> None:
         """Hand a message to the network."""
-        ...
 
     def stepped(
         self, node: SimNode, term: Term, leads: bool, commit_index: LogIndex, last_index: LogIndex
     ) -> None:
         """Check everything that may have changed in a node's step."""
-        ...
 
     def critical_moment(self, node: SimNode) -> None:
         """Record a moment at which a crash of `node` is likely to show bugs."""
-        ...
 
     def process_ended(self, node: SimNode) -> None:
         """Record that the process of `node` has ended. Others may notice."""
-        ...
 
     def restart_later(self, node: SimNode) -> None: ...
 
     def note(self, node_id: NodeId, text: str, *arguments: object) -> None:
         """Write an event to the trace, if there is one. `text` is a format string, and node 0 is the world
         itself."""
-        ...

@@ -12,7 +12,7 @@ from quorumlog_server.member.host import Host
 from quorumlog_server.member.member import Member
 from quorumlog_server.member.run import STOP_S_MAX
 from quorumlog_server.settings.flags import add_options, load
-from raft.testing.world.staging import VirtualStagingWorker
+from raft.testing.world.event_loop import VirtualStagingWorker
 from tests.cluster_simulator.world.disk import Disk, DiskWorker
 from tests.cluster_simulator.world.loop import Process, until
 from tests.cluster_simulator.world.network import RESET, Endpoint

@@ -151,7 +151,7 @@ def test_a_log_that_does_not_reach_the_state_adds_nothing(directory: DataDirecto
 def test_a_log_that_a_snapshot_was_to_replace_adds_nothing(directory: DataDirectory, tmp_path: Path) -> None:
     """The state came as a snapshot at entry 4 of term 2. From there on this log belongs to another
     history."""
-    directory.note_installing(4, 2, Membership(frozenset({1})))
+    directory.record_installing(4, 2, Membership(frozenset({1})))
     with closing(stopped(directory, tmp_path / "work")) as member:
         assert member.replayed == (4, 0, 4, False)
 

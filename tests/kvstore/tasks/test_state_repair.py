@@ -217,6 +217,6 @@ async def test_only_members_get_replies(cluster):
         queries.YES,
         queries.NO,
     ]
-    cluster.nodes[2]._driver.snapshots._receiver._others = lambda: [3]
+    cluster.nodes[2]._driver.snapshots.receiver._others = lambda: [3]
     with pytest.raises(QueryFailed, match="only members"):
         await cluster.nodes[1].query_member(2, [queries.intact_query(1)])

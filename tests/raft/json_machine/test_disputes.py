@@ -13,7 +13,6 @@ import raft
 from raft.core.messages import StateReport
 from raft.json_machine import comparison
 from raft.json_machine.digest_history import DigestHistory
-from raft.json_machine.machine import replica_of
 from raft.json_machine.outcomes import Outcomes
 from raft.json_machine.votes import Vote, copy_unanimous, reconcile
 from raft.runtime.membership.joining import catch_up, membership_barrier
@@ -234,7 +233,7 @@ async def test_members_that_have_joined_overrule_a_later_canary(cluster: Growing
         await cluster.add_learner(node_id, old, version=1)
         await cluster.read(node_id)
         await cluster.nodes[1].promote_member(node_id)
-    await until(lambda: not replica_of(cluster.machines[3]).history.is_copy, "it was compared")
+    await until(lambda: not cluster.machines[3]._replica.history.is_copy, "it was compared")
     await split(cluster)
     await cluster.restart(3, old, version=1)
     await until(lambda: cluster.machines[1].is_lost, "the canary is overruled")

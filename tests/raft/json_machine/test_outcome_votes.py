@@ -115,5 +115,5 @@ def test_a_vote_is_saved_and_a_stale_index_is_not_believed(tmp_path: Path) -> No
 def test_the_number_of_states_that_are_set_aside_is_limited(tmp_path: Path) -> None:
     files = Files(str(tmp_path))
     for index in range(1, DIVERGED_KEPT_MAX + 3):
-        files.set_aside(Image(record(index), encode_state([index])))
+        files.back_up(Image(record(index), encode_state([index])))
     assert len(list(tmp_path.iterdir())) == DIVERGED_KEPT_MAX

@@ -12,7 +12,6 @@ import raft
 from raft.core.messages import StateReport
 from raft.json_machine.encoding import encode_state
 from raft.json_machine.files import Image
-from raft.json_machine.machine import replica_of
 from raft.json_machine.outcomes import Outcomes
 from tests.raft.runtime.job_cluster import Jobs, new, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs
@@ -98,7 +97,7 @@ async def test_a_canary_whose_state_cannot_be_hashed_is_rebuilt(cluster: Jobs) -
 @VirtualJobs.scenario(disk_s=0.05)
 async def test_a_vote_is_synced_although_it_is_being_saved_all_the_time(cluster: Jobs) -> None:
     await cluster.read(1)
-    files, syncs = replica_of(cluster.machines[1]).files, []
+    files, syncs = cluster.machines[1]._replica.files, []
     files.write_vote = lambda _, **options: syncs.append(options["syncs"])
     calls = []
     for _ in range(300):
@@ -282,7 +281,7 @@ async def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(cluste
     for node_id, machine in cluster.machines.items():
         state = encode_state(["stray" if node_id == 3 else "mow"])
         index = machine.applied_index
-        replica_of(machine).use(Image(Outcomes(index, index, index), state))
+        machine._replica.use(Image(Outcomes(index, index, index), state))
     assert "its digest" in await cluster.problem(3)
     await cluster.restart(3, old, version=1)
     assert await cluster.read(3) == ["mow"]

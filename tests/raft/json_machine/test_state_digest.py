@@ -12,7 +12,6 @@ import pytest
 
 from raft import Command, JsonMachine
 from raft.json_machine import digest
-from raft.json_machine.machine import replica_of
 
 
 def apply(machine: JsonMachine, *command: object) -> object:
@@ -71,11 +70,11 @@ def test_plain_data_is_hashed_as_json_in_small_pieces(state: object, monkeypatch
 )
 def test_a_large_state_is_hashed_in_many_steps_and_only_once(state: object) -> None:
     machine = JsonMachine(lambda *_: None, state)
-    assert len(list(replica_of(machine).digest_steps())) > 50
+    assert len(list(machine._replica.digest_steps())) > 50
     machine.apply([], 1)
-    assert not list(replica_of(machine).digest_steps())
+    assert not list(machine._replica.digest_steps())
     apply(machine, "anything")
-    assert list(replica_of(machine).digest_steps())
+    assert list(machine._replica.digest_steps())
 
 
 def score(games: dict, command: list) -> list:

@@ -11,7 +11,6 @@ import pytest
 import raft
 from raft.core.messages import RequestVote, StateReport
 from raft.json_machine.comparison import Comparison
-from raft.json_machine.machine import replica_of
 from raft.json_machine.switch import Switch
 from raft.runtime.proposals.order import CallOrder
 from tests.raft.runtime.virtual_cluster import VirtualJobs
@@ -107,7 +106,7 @@ def test_an_older_member_delays_the_switch_even_while_it_is_down(
         await refuse(cluster, 1, 3)
         older.clear()
         await cluster.restart(3, refuse_late)
-        await until(lambda: replica_of(cluster.machines[2]).is_switched, "it has switched by itself")
+        await until(lambda: cluster.machines[2]._replica.is_switched, "it has switched by itself")
         await cluster.stop(3)
         await cluster.restart(2, refuse_late)
         await refuse(cluster, 2, 4)

@@ -314,11 +314,11 @@ def test_what_is_being_installed_is_noted_with_its_configuration(disk):
     assert opened.installing() is None
     membership = Membership(frozenset({0xA1, 1 << 63}), details=((0xA1, b"\0\xff"),), removed=(7, 5))
     for index, noted in ((3, membership), (4, Membership(frozenset({1})))):
-        opened.note_installing(index, 2, noted)
+        opened.record_installing(index, 2, noted)
         disk.crash(random.Random(0))
         assert first_start(disk).installing() == (index, 2, noted)
-    opened.forget_installing()
-    opened.forget_installing()
+    opened.clear_installing()
+    opened.clear_installing()
     disk.crash(random.Random(0))
     assert first_start(disk).installing() is None
 
@@ -342,17 +342,17 @@ def test_the_largest_configuration_can_be_noted(disk):
     members = range(1, MEMBERS_MAX + 1)
     details = tuple((node_id, bytes(DETAILS_BYTES_MAX)) for node_id in members)
     membership = Membership(frozenset(members), details=details)
-    opened.note_installing(1, 1, membership)
+    opened.record_installing(1, 1, membership)
     assert opened.installing() == (1, 1, membership)
 
 
 def test_a_member_that_was_removed_knows_it_for_ever(disk):
     opened = first_start(disk)
     assert not opened.is_removed
-    opened.note_removed()
+    opened.record_removed()
     assert opened.is_removed
     before = disk.operations
-    opened.note_removed()
+    opened.record_removed()
     assert disk.operations == before
     disk.crash(random.Random(0))
     assert first_start(disk).is_removed
@@ -364,11 +364,11 @@ def test_a_removal_that_could_not_be_noted():
         opened = first_start(disk)
         disk.fail_next("any", skip=step)
         try:
-            opened.note_removed()
+            opened.record_removed()
         except StorageError as error:
             assert f"{PATH}/removed.json" in str(error) and not opened.is_removed
             disk.crash(random.Random(step))
-            first_start(disk).note_removed()
+            first_start(disk).record_removed()
             assert first_start(disk).is_removed
         else:
             break

@@ -17,7 +17,7 @@ def test_a_bound_belongs_to_what_is_below_it():
 
 def test_only_what_is_always_slow_is_slow_lately():
     durations = Durations()
-    for duration_s, lately_s in (
+    for duration_s, recent_min_s in (
         (9, 0),
         (9, 0),
         (9, 0),
@@ -29,7 +29,7 @@ def test_only_what_is_always_slow_is_slow_lately():
         (9, 8),
     ):
         durations.add(duration_s)
-        assert durations.lately_s == lately_s
+        assert durations.recent_min_s == recent_min_s
 
 
 def test_the_log_notes_how_long_each_sync_took(monkeypatch):

@@ -73,8 +73,8 @@ def put(disk: MemoryDisk, path: str, offset: int, data: bytes) -> None:
 
 def check_prefix(log: LogStore, images: list[Image]) -> int:
     """Return how many batches the log holds, all of them exactly."""
-    assert image(log) == images[log.report.batches]
-    return log.report.batches
+    assert image(log) == images[log.last_batch]
+    return log.last_batch
 
 
 def test_an_undamaged_log_is_read_whole(small_log):
@@ -82,7 +82,7 @@ def test_an_undamaged_log_is_read_whole(small_log):
     log = open_log(clone(disk))
     assert check_prefix(log, images) == 7
     assert log.report.torn_bytes == 0 and log.report.torn_copies == ()
-    assert (log.report.entries, log.report.segments) == (13, 2)
+    assert (log.last_index, len(log.segments())) == (13, 2)
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ def test_a_snapshot_ahead_of_the_log_stands_for_all_of_it(disk):
     disk.crash(random.Random(0))
     again = open_log(disk)
     assert image(again) == expected
-    assert (again.report.first_index, again.report.last_index, again.report.entries) == (101, 100, 0)
+    assert (again.first_index, again.last_index) == (101, 100)
     write(again, make_append(make_entries(101, 9, term=5)))
     assert image(open_log(disk)) == image(again)
 

@@ -42,7 +42,7 @@ def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up(disk):
     assert directory.peer_remembers(forgotten) and not directory.peer_remembers(forgotten)
     assert started(copy).starts.is_rolled_back
     directory = started(copy)
-    directory.note_recovered()
+    directory.record_recovered()
     assert not started(copy).starts.is_rolled_back
 
 
@@ -52,7 +52,7 @@ def test_who_was_away_while_it_caught_up_is_no_news_later(disk):
     forgotten = [started(disk, 2).starts.own for _ in range(5)]
     directory = started(copy, 3)
     assert directory.peer_remembers(forgotten[0])
-    directory.note_recovered()
+    directory.record_recovered()
     assert not any(directory.peer_remembers(start) for start in forgotten)
     # A second loss is detected again.
     copy_again = deepcopy(copy)
@@ -67,10 +67,10 @@ def test_a_member_notices_each_copy_that_has_stood_in_for_it(disk):
     for bits, copy in enumerate(copies, 3):
         stand_in = started(copy, bits)
         assert stand_in.peer_remembers(member.starts.own)
-        stand_in.note_recovered()
+        stand_in.record_recovered()
         member = started(disk, 2)
         assert member.peer_remembers(stand_in.starts.own)
-        member.note_recovered()
+        member.record_recovered()
 
 
 def test_an_impossible_start_proves_nothing():

@@ -85,7 +85,7 @@ def test_asyncio_runs_on_it() -> None:
 
 
 def test_reading_the_time_moves_it_on() -> None:
-    loop = VirtualLoop(VirtualClock(), round_delay=lambda: 0, look_s=0.25)  # type: ignore[abstract]
+    loop = VirtualLoop(VirtualClock(), round_delay=lambda: 0, clock_read_s=0.25)  # type: ignore[abstract]
     assert [loop.time(), loop.time(), loop.time()] == [0.25, 0.5, 0.75]
 
 

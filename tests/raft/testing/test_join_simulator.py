@@ -9,7 +9,7 @@ import pytest
 
 from raft.core.acks.types import AckSettings
 from raft.runtime.membership import join_rules
-from raft.runtime.membership.failure_detector import FailureDetector
+from raft.runtime.membership.dead_voters import FailureDetector
 from raft.runtime.membership.join_rules import (
     Decision,
     Step,

@@ -18,8 +18,8 @@ import pytest
 
 import raft
 from raft.testing import CheckFailed, check
-from raft.testing.functions import CannotBeNamed, find, name
-from raft.testing.second_process import TEXT_CHARS_MAX, Applied, NotRepeated, describe, repeat
+from raft.testing.functions import NotSerializable, deserialize, serialize
+from raft.testing.second_process import TEXT_CHARS_MAX, Applied, ReplayUnavailable, describe, repeat
 
 WORDS = [f"word {i}" for i in range(40)]
 
@@ -113,7 +113,7 @@ def test_a_machine_that_cannot_be_made_elsewhere() -> None:
     check(lambda _: Local(int), lambda _: b"x", seeds=[1], steps=200, in_second_process=False)
     ring = Machine(int)
     ring.ring = ring
-    with pytest.raises(NotRepeated, match="objects that refer to each other"):
+    with pytest.raises(ReplayUnavailable, match="objects that refer to each other"):
         repeat(lambda _: ring, None, {})
 
 
@@ -125,7 +125,7 @@ def plus(one: int, other: int = 2, *, third: int = 3) -> int:
 
 
 def again(value: Any) -> Any:
-    return find(json.loads(json.dumps(name(value))))
+    return deserialize(json.loads(json.dumps(serialize(value))))
 
 
 def test_functions_are_found_by_name_or_place() -> None:
@@ -159,10 +159,10 @@ def test_what_has_no_name() -> None:
         pass
 
     for value in (Local, Local(), partial(Local), lambda: Local):
-        with pytest.raises(CannotBeNamed, match="Local is not defined at module level"):
-            name(value)
-    with pytest.raises(CannotBeNamed, match="uses an object of type generator"):
-        name(one for one in ())
+        with pytest.raises(NotSerializable, match="Local is not defined at module level"):
+            serialize(value)
+    with pytest.raises(NotSerializable, match="uses an object of type generator"):
+        serialize(one for one in ())
 
 
 def test_equal_values_have_the_same_description() -> None:

@@ -37,7 +37,7 @@ class RejoinSimulation(JoinSimulation):
         if random.random() < 0.6 or not has_begun or not (self._may_lose_majority or self._may_lose(host)):
             super()._inject_fault()
             return
-        found = DataDirectory.look_at(PATH, host.disk)
+        found = DataDirectory.open_read_only(PATH, host.disk)
         owner = Owner(identity=found.identity, incarnations=found.incarnations)
         if host.volume is not None:
             fault, host.unusable, host.volume = "volume returns", host.volume, None

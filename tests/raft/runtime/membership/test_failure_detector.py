@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from raft import NodeConfig
-from raft.runtime.membership.failure_detector import FailureDetector
+from raft.runtime.membership.dead_voters import FailureDetector
 from raft.runtime.membership.join_rules import Liveness
 
 

@@ -225,9 +225,12 @@ def test_a_spare_that_is_still_joining_does_not_count_for_the_policy() -> None:
 
 def test_notes_are_stored_beside_the_address() -> None:
     plain = encode_details(["http://n:1"], 5)
-    noted = spares.with_note(plain, spares.Note(True, (("zone", "c"),)))
+    noted = spares.with_status(plain, spares.SpareStatus(True, (("zone", "c"),)))
     assert noted.endswith(b',"is_provisional":true,"stands_in_for":[["zone","c"]]}')
-    assert decode_details(noted) == decode_details(plain) and spares.with_note(noted, spares.Note()) == plain
+    assert (
+        decode_details(noted) == decode_details(plain)
+        and spares.with_status(noted, spares.SpareStatus()) == plain
+    )
 
 
 def run_seed(seed: int) -> None:
@@ -267,7 +270,7 @@ def test_after_any_reboots_the_cluster_survives_what_it_did(seeds) -> None:
 
 
 def test_the_seeds_find_a_vote_that_is_not_given_back(monkeypatch) -> None:
-    monkeypatch.setattr(spares, "succession", lambda *_: spares.Note())
+    monkeypatch.setattr(spares, "succession", lambda *_: spares.SpareStatus())
     with pytest.raises(AssertionError):
         for seed in range(500):
             run_seed(seed)

@@ -9,7 +9,7 @@ import pytest
 from raft.core.errors import Stopping, TransferFailed
 from raft.core.ready import Role, SoftState
 from raft.core.types import NO_NODE
-from raft.runtime.membership.transfers import TransferWaiters
+from raft.runtime.membership.group import TransferWaiters
 
 OWN, B, C = 1, 2, 3
 TERM = 5

@@ -160,7 +160,7 @@ async def test_a_snapshot_sent_during_an_installation_has_the_right_term(
         await until(lambda: cluster.machine(1).restores, "the state is there, the log is not")
         assert node.status().applied_index < cluster.machine(1).applied_index <= length
         assert node._driver.snapshots is not None
-        held = node._driver.snapshots._sender._hold(leader, 1)
+        held = node._driver.snapshots.sender._hold(leader, 1)
         worker.held = False
         assert held is None or held.meta.term == cluster.nodes[leader].status().term
         await cluster.same_everywhere()

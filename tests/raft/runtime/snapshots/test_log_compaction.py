@@ -180,7 +180,7 @@ async def test_the_log_after_a_snapshot_may_grow_by_the_size_of_the_snapshot(
 ) -> None:
     async with Shelves(tmp_path, size=1) as cluster:
         node = cluster.nodes[1]
-        node._driver.snapshots._sender._keep_log(2, Pin(after_index=0, sent_bytes=1 << 20), 0)
+        node._driver.snapshots.sender._keep_log(2, Pin(after_index=0, sent_bytes=1 << 20), 0)
         if is_short_of_space:
             node.keep_log(8191)
         for _ in range(12):

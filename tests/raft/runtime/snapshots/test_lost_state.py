@@ -58,7 +58,7 @@ async def test_a_lost_state_waits_for_the_disk_of_the_log_that_goes_on_behind_it
             await cluster.add(10, cluster.nodes[1])
             await until(lambda: node.status().last_index >= durable_index + 10, "it has the entries")
             for other in cluster.nodes.values():
-                other._driver.snapshots._sender._release(victim)  # a state from before those entries
+                other._driver.snapshots.sender._release(victim)  # a state from before those entries
             cluster.network.pipe_fault = None
             await until(lambda: node.stats.snapshots_received, "it came in whole")
             turns = node.stats.turns

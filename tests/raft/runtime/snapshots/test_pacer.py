@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft.runtime.snapshots import pacer
+from raft.runtime.snapshots import sender
 
 
 @pytest.mark.parametrize(
@@ -15,7 +15,7 @@ from raft.runtime.snapshots import pacer
         pytest.param(1000, 0.0, 0.0, 80, id="the rate limit"),
         pytest.param(1, 0.003, 0.0, 2 * 80 * 0.003, id="half of the time"),
         pytest.param(1, 0.003, 1.0, 80 * 0.003 + 40, id="one busy iteration after each burst"),
-        pytest.param(0, 0.0, 1.0, 80 / pacer.BURST_CHUNKS_MAX, id="chunks that cost nothing"),
+        pytest.param(0, 0.0, 1.0, 80 / sender.BURST_CHUNKS_MAX, id="chunks that cost nothing"),
     ],
 )
 async def test_the_time_for_80_chunks(
@@ -28,8 +28,8 @@ async def test_the_time_for_80_chunks(
         now_s += seconds + iteration_s
 
     loop = SimpleNamespace(time=lambda: now_s)
-    monkeypatch.setattr(pacer, "asyncio", SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop))
-    paced = pacer.Pacer(1000)
+    monkeypatch.setattr(sender, "asyncio", SimpleNamespace(sleep=sleep, get_running_loop=lambda: loop))
+    paced = sender.Pacer(1000)
     for _ in range(80):
         now_s += work_s
         await paced.after_chunk(size_bytes, work_s)
