@@ -18,12 +18,12 @@ from random import Random
 
 import pytest
 
-from raft.testing import planted_bugs
 from raft.testing.planted_bug import NO_BUG, PlantedBug
 from raft.testing.simulator import STEPS, Result, Simulation
 from raft.testing.world.clock import TICK
 from tests.explorer.planted_offer_bugs import OFFER_BUGS
 from tests.raft.testing.histories import INVARIANTS
+from tests.raft_simulator import planted_bugs
 from tests.raft_simulator.case import Case
 from tests.raft_simulator.planted_bugs.catalog import PLANTED_BUGS
 from tests.raft_simulator.planted_bugs.elections_and_reads import (
