@@ -9,11 +9,12 @@ from contextlib import contextmanager
 import grpc
 from google.protobuf.message import Message
 
-from bench.h2load_driver import Metadata
 from kvstore.key_ranges import prefix_range
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from quorumlog_cli.bench.driver import DriverError
+
+Metadata = tuple[tuple[str, str], ...]
 
 USER = "bench"
 TIMEOUT_S = 30.0

@@ -1,7 +1,6 @@
 """Runs the Python load generator (quorumlog_cli/bench/driver.py) in one or several processes.
 
-More processes generate more load as long as cores are idle. `h2load_driver` needs less CPU time, but supports
-fewer workloads.
+More processes generate more load as long as cores are idle.
 """
 
 from __future__ import annotations

@@ -27,17 +27,19 @@ import aetcd
 import grpc
 
 from bench import runner
-from bench.contenders import FILL_PREFIX, write_keys
 from bench.paused_cluster import PausedCluster
 from bench.reports import Report, markdown, ratio
 from bench.workloads import OURS, PEER
-from kvstore.client import Client, SyncClient, prefix_range
+from kvstore.client import Client, Put, SyncClient, Txn, prefix_range
 from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import HANG_S, etcd_tool
 
 SCHEMA = "quorumlog-bench-interfaces/1"
 KEY = b"key"
 VALUE = os.urandom(256)
+FILL_PREFIX = b"fill/"
+FILL_KEYS = 100
+"""Keys in each txn. etcd accepts up to 128 operations."""
 
 
 class Target(NamedTuple):
@@ -46,6 +48,19 @@ class Target(NamedTuple):
     is_ours: bool
     endpoint: str
     directory: Path
+
+
+async def _write_keys(endpoint: str, keys: int) -> None:
+    """Fill the store, with several txns in flight."""
+    firsts = iter(range(0, keys, FILL_KEYS))
+    async with Client(endpoint, timeout_s=HANG_S) as client:
+
+        async def write() -> None:
+            for first in firsts:
+                numbers = range(first, min(first + FILL_KEYS, keys))
+                await client.txn(Txn().then(*(Put(FILL_PREFIX + b"%09d" % n, VALUE) for n in numbers)))
+
+        await asyncio.gather(*(write() for _ in range(8)))
 
 
 def _command(ours: str, etcds: str, target: Target) -> float:
@@ -173,7 +188,7 @@ def _measure(arguments: argparse.Namespace) -> runner.Result:
             cluster = stack.enter_context(temporary)
             turns = PausedCluster(cluster)
             turns.open()
-            asyncio.run(write_keys(cluster.endpoints[turns.resume()], arguments.keys, len(VALUE)))
+            asyncio.run(_write_keys(cluster.endpoints[turns.resume()], arguments.keys))
             turns.pause()
             systems.append((cluster, turns))
         for number, order in enumerate(runner.alternating(systems, arguments.rounds)):

@@ -3,17 +3,16 @@
 
     python bench/load.py --endpoints 127.0.0.1:2379 --op put --in-flight 1,32,256
     python bench/load.py --rate 500 --op put=50,get=45,txn=5 --key-distribution zipf --duration 60
-    python bench/load.py --driver h2load --op get --in-flight 256 --json result.json
+    python bench/load.py --driver ngrpc --op get --in-flight 256 --json result.json
 
 --in-flight N is a closed loop: N requests are always outstanding, and each reply triggers the next request.
 When the server stalls, so does the load, and the percentiles hide how long other clients would have waited.
 --rate R is an open loop: requests are due at fixed times, and latencies count from these. The closed loop
 shows the peak throughput, and the open loop the latency below saturation.
 
-The drivers `grpc` and `ngrpc` support every workload and both loops. grpcio's client is expensive, and the
-project's own needs about half of its CPU time. `h2load` is cheapest, but supports only the closed loop,
-one key, and puts, gets or half of each. The report shows how many cores the driver used. If it was busy all
-the time, the figures show its limit and not the server's.
+The driver `grpc` is grpcio's client, and `ngrpc` the project's own, which needs about half the CPU time.
+The report shows how many cores the driver used. If it was busy all the time, the figures show its limit and
+not the server's.
 
 Exit status: 0 for success; 1 if the measurement could not be run; 2 for bad arguments; 3 if requests failed
 or have an unknown outcome. With status 3 the program still prints the figures.
@@ -36,7 +35,7 @@ if __name__ == "__main__":  # a script has its own directory on the path, but no
 import grpc
 import grpc.aio
 
-from bench import grpc_driver, h2load_driver, runner
+from bench import grpc_driver, runner
 from bench.reports import table
 from bench.runner import Result
 from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
@@ -47,35 +46,6 @@ SCHEMA = "quorumlog-bench-load/1"
 STATUS_TIMEOUT_S = 2.0
 
 
-def add_load_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments that load.py and compare.py share."""
-    parser.add_argument("--value-bytes", default="256", metavar="N|LOW-HIGH", help="default 256")
-    parser.add_argument("--keys", type=int, default=1000, help="number of distinct keys (default 1000)")
-    parser.add_argument(
-        "--key-distribution",
-        default="uniform",
-        metavar="uniform|zipf[:EXPONENT]",
-        help="how each request's key is chosen (default uniform)",
-    )
-    parser.add_argument(
-        "--duration", type=float, default=5.0, metavar="S", help="measured seconds (default %(default)g)"
-    )
-    parser.add_argument(
-        "--warmup", type=float, default=1.0, metavar="S", help="seconds of warm-up (default 1)"
-    )
-    parser.add_argument(
-        "--timeout", type=float, default=10.0, metavar="S", help="request timeout (default 10)"
-    )
-    parser.add_argument("--connections", type=int, default=4, help="total over all endpoints (default 4)")
-    parser.add_argument(
-        "--processes",
-        type=int,
-        default=1,
-        help="load generator processes, for the drivers grpc and ngrpc (default 1)",
-    )
-    parser.add_argument("--seed", type=int, default=0, help="seed of the random requests")
-
-
 def _parser() -> argparse.ArgumentParser:
     parser = runner.new_parser(__doc__, has_directory=False)
     parser.add_argument(
@@ -84,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="HOST:PORT,...",
         help="default QUORUMLOG_ENDPOINTS, else 127.0.0.1:2379",
     )
-    parser.add_argument("--driver", choices=("grpc", "ngrpc", "h2load"), default="grpc", help="default grpc")
+    parser.add_argument("--driver", choices=("grpc", "ngrpc"), default="grpc", help="default grpc")
     loop = parser.add_mutually_exclusive_group()
     loop.add_argument(
         "--in-flight",
@@ -125,7 +95,31 @@ def _parser() -> argparse.ArgumentParser:
         type=Path,
         help="the servers' data directory, if they run here: the report describes its disk",
     )
-    add_load_arguments(parser)
+    parser.add_argument("--value-bytes", default="256", metavar="N|LOW-HIGH", help="default 256")
+    parser.add_argument("--keys", type=int, default=1000, help="number of distinct keys (default 1000)")
+    parser.add_argument(
+        "--key-distribution",
+        default="uniform",
+        metavar="uniform|zipf[:EXPONENT]",
+        help="how each request's key is chosen (default uniform)",
+    )
+    parser.add_argument(
+        "--duration", type=float, default=5.0, metavar="S", help="measured seconds (default %(default)g)"
+    )
+    parser.add_argument(
+        "--warmup", type=float, default=1.0, metavar="S", help="seconds of warm-up (default 1)"
+    )
+    parser.add_argument(
+        "--timeout", type=float, default=10.0, metavar="S", help="request timeout (default 10)"
+    )
+    parser.add_argument("--connections", type=int, default=4, help="total over all endpoints (default 4)")
+    parser.add_argument(
+        "--processes",
+        type=int,
+        default=1,
+        help="load generator processes (default 1)",
+    )
+    parser.add_argument("--seed", type=int, default=0, help="seed of the random requests")
     return parser
 
 
@@ -147,13 +141,23 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
     )
 
 
-def options_from(arguments: argparse.Namespace, endpoints: tuple[str, ...]) -> Options:
-    """Convert the arguments of add_load_arguments into options. Raises ValueError."""
+def _options(arguments: argparse.Namespace) -> Options:
+    words = [word.strip() for word in arguments.endpoints.split(",")]
+    endpoints = tuple(word.removeprefix("http://").rstrip("/") for word in words if word)
+    if not endpoints:
+        raise ValueError("--endpoints is empty")
     for name in ("duration", "timeout", "connections", "processes"):
         if getattr(arguments, name) <= 0:
             raise ValueError(f"--{name} must be above 0")
     if arguments.warmup < 0:
         raise ValueError("--warmup must not be below 0")
+    if (
+        min(arguments.count, arguments.progress) < 0
+        or min(arguments.outstanding_max, arguments.range_keys) < 1
+    ):
+        raise ValueError(
+            "--count and --progress must be at least 0, --outstanding-max and --range-keys at least 1"
+        )
     return Options(
         endpoints=endpoints,
         keys=Keys.parse(arguments.keys, arguments.key_distribution),
@@ -164,23 +168,6 @@ def options_from(arguments: argparse.Namespace, endpoints: tuple[str, ...]) -> O
         warmup_s=arguments.warmup,
         timeout_s=arguments.timeout,
         seed=arguments.seed,
-    )
-
-
-def _options(arguments: argparse.Namespace) -> Options:
-    words = [word.strip() for word in arguments.endpoints.split(",")]
-    endpoints = tuple(word.removeprefix("http://").rstrip("/") for word in words if word)
-    if not endpoints:
-        raise ValueError("--endpoints is empty")
-    if (
-        min(arguments.count, arguments.progress) < 0
-        or min(arguments.outstanding_max, arguments.range_keys) < 1
-    ):
-        raise ValueError(
-            "--count and --progress must be at least 0, --outstanding-max and --range-keys at least 1"
-        )
-    return replace(
-        options_from(arguments, endpoints),
         mix=Mix.parse(arguments.op),
         range_keys=arguments.range_keys,
         serializable=arguments.serializable,
@@ -214,8 +201,6 @@ def in_flight_list(text: str) -> list[int]:
 
 def measure(driver: str, options: Options) -> Figures:
     """Run one measurement with this driver. Raises ValueError, DriverError."""
-    if driver == "h2load":
-        return h2load_driver.measure(options)
     if options.processes > (options.in_flight if not options.is_open else options.processes):
         raise ValueError(f"{options.processes} processes for {options.in_flight} in flight")
     return grpc_driver.measure(options, driver)

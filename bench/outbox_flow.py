@@ -49,8 +49,8 @@ from aiohttp import web
 from confluent_kafka import Producer
 
 from bench import runner
-from bench.contenders import rss_mib
 from bench.interpreter import mismatch
+from bench.memory import rss_mib
 from bench.reports import columns
 from bench.runner import Result, progress
 from bench.transaction_systems import DurablePostgres

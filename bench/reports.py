@@ -15,7 +15,7 @@ Report = dict[str, Any]
 
 
 def table(all_figures: Sequence[Figures]) -> str:
-    """Return the figures as a table for people, with the notes below it."""
+    """Return the figures as a table for people, with remarks below it."""
     latency_names = ("mean", *PERCENTILES, "max")
     rows = [["driver", "workload", "load", "ok/s", *latency_names, "errors", "unknown", "driver cores"]]
     remarks = []
@@ -65,7 +65,7 @@ def _remarks(figures: Figures, summary: dict[str, Any]) -> list[str]:
     if lag:
         late = ", ".join(f"{name} {lag[name] / 1000:.2f} ms" for name in ("p50", "p99", "max"))
         remarks.append(f"{at}: sent later than due by {late}; this is part of the latencies above")
-    return remarks + [f"{at}: {note}" for note in figures.notes]
+    return remarks
 
 
 def ratios(rounds: Sequence[dict[str, Any]], ours: str, peer: str) -> dict[str, Any]:

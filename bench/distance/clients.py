@@ -16,7 +16,7 @@ from itertools import product
 from typing import Any, Final, NamedTuple
 
 import ngrpc
-from bench.h2load_driver import Metadata
+from bench.authentication import Metadata
 from kvstore.key_ranges import prefix_range
 from kvstore.pb import rpc_pb2 as pb
 from quorumlog_cli.bench.driver import CHANNEL_OPTIONS, DriverError, unary

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from bench import runner
-from bench.contenders import rss_mib
+from bench.memory import rss_mib
 from bench.reports import Report
 from bench.workloads import OURS, program, samples
 from bench.workloads.catalog import Clients, Keys, Load

@@ -23,7 +23,7 @@ from typing import Any
 
 import grpc
 
-from bench.contenders import rss_mib
+from bench.memory import rss_mib
 from bench.reports import Report, markdown
 from bench.runner import progress
 from bench.workloads import OURS, PEER, program

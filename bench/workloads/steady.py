@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.contenders import rss_mib
+from bench.memory import rss_mib
 from bench.reports import Report
 from bench.runner import progress
 from bench.workloads import OURS, PEER, program, samples, steady_summary

@@ -66,7 +66,6 @@ class Figures:
     driver_cores: float = 0.0
     """Cores that the load generator kept busy, on average."""
     driver_cores_max: float = 1.0
-    notes: list[str] = field(default_factory=list)
 
     @property
     def throughput(self) -> float:
@@ -120,5 +119,4 @@ class Figures:
             "warmup_failures": dict(tally.warmup_failures),
             "driver_cores": round(self.driver_cores, 2),
             "driver_bound": self.is_driver_bound,
-            "notes": list(self.notes),
         }

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator
@@ -15,8 +14,7 @@ from typing import Any
 
 import pytest
 
-from bench import embedded, failover, h2load_driver
-from bench.embedded import Embedding, fresh_cluster
+from bench import failover
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.history.rpc import Rpc
 from tests.support.cluster.cluster import LocalCluster, run
@@ -200,22 +198,6 @@ async def test_a_load_by_several_processes(shared: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-async def test_a_load_by_h2load_or_a_word_on_how_to_get_it(shared: LocalCluster) -> None:
-    words = ("--driver", "h2load", "--endpoints", shared.endpoints[0], "--in-flight", "6")
-    if not h2load_driver.is_installed():
-        status, _, err = await program("load.py", *words)
-        assert status == 1
-        assert "nghttp2-client" in err
-        return
-    for op in ("put", "get", "mixed"):
-        (figures,) = await load(*words, "--op", op, "--count", "60", "--warmup", "0.1")
-        assert figures["ok"] == 60
-        assert figures["errors"] == figures["unknown"] == {}
-    (figures,) = await load(*words, "--duration", "1.5", "--warmup", "0")
-    assert figures["ok"] > 0
-
-
-@pytest.mark.slow
 async def test_failed_requests_are_reported_and_do_not_count(shared: LocalCluster) -> None:
     """Two puts of 0.9 MB in one transaction exceed the limit of a request, but not that of a gRPC
     message."""
@@ -231,75 +213,11 @@ async def test_failed_requests_are_reported_and_do_not_count(shared: LocalCluste
 async def test_without_a_listener_the_error_is_one_line() -> None:
     words = ("--endpoints", f"127.0.0.1:{free_port()}", "--count", "10", "--timeout", "0.5")
     words = (*words, "--progress", "3600")  # otherwise, a busy machine may print a progress line
-    variants: list[tuple[str, ...]] = [(), ("--op", "get"), ("--processes", "2")]
-    if h2load_driver.is_installed():
-        variants.append(("--driver", "h2load"))
-    for more in variants:
+    for more in (), ("--op", "get"), ("--processes", "2"):
         status, out, err = await program("load.py", *words, *more)
         assert (status, out) == (1, "")
         assert len(err.splitlines()) == 1, err
         assert words[1] in err
-
-
-# compare.py
-
-
-@pytest.mark.slow
-async def test_a_comparison_with_etcd(tmp_path: Path) -> None:
-    """A complete but short comparison: both clusters start, take turns, and are measured and traced."""
-    target = tmp_path / "report.json"
-    status, out, err = await program(
-        "compare.py",
-        *("--rounds", "2", "--duration", "1.5", "--warmup", "0.1", "--in-flight", "2", "--workload", "mixed"),
-        *("--idle", "0", "--driver", "grpc", "--directory", str(tmp_path), "--json", str(target)),
-    )
-    assert status == 0, err
-    report = json.loads(target.read_text())
-    assert report["schema"] == "quorumlog-bench-compare/1"
-    assert report["failures"] == []
-    (point,) = report["points"]
-    assert [one["order"] for one in point["rounds"]] == [["quorumlog", "etcd"], ["etcd", "quorumlog"]]
-    for one in point["rounds"]:
-        for figures in one["figures"].values():
-            assert figures["ok"] > 0
-            assert len(figures["server_cores"]) == 3
-    ratio = point["ratios"]["etcd"]["throughput"]
-    assert 0 < ratio["min"] <= ratio["median"] <= ratio["max"]
-    for seen in report["syncs"].values():
-        if shutil.which("strace"):
-            assert seen["calls"]["fdatasync"] > 0
-            assert seen["acknowledged"] > 0
-        else:
-            assert "not installed" in seen["not_counted"]
-    assert "(min..max)" in out
-    assert [path.name for path in tmp_path.iterdir()] == ["report.json"]
-
-
-@pytest.mark.slow
-def test_the_library_alone_driven_from_inside(tmp_path: Path) -> None:
-    order = {"warmup_s": 0.1, "duration_s": 1.5, "timeout_s": 5.0, "value_bytes": 16, "keys": 10, "seed": 0}
-    with fresh_cluster(Embedding("raft"), tmp_path) as cluster:
-        figures = cluster.load({**order, "in_flight": 4})
-        assert figures["ok"] > 0
-        assert figures["latency_us"]["p50"] > 0
-        assert figures["errors"] == figures["unknown"] == figures["complaints"] == {}
-        answers = [cluster.ask(number, {"do": "digest"}) for number in range(3)]
-        assert len({one["digest"] for one in answers}) == 1
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.slow
-async def test_a_comparison_with_pysyncobj_or_a_hint_how_to_install_it(tmp_path: Path) -> None:
-    words = ("--peer", "pysyncobj", "--modes", "journal", "--settings", "unbatched", "--idle", "0")
-    short = ("--rounds", "1", "--duration", "1.5", "--warmup", "0.1", "--in-flight", "2", "--no-syncs")
-    status, out, err = await program("compare.py", *words, *short, "--directory", str(tmp_path), "--json")
-    if not embedded.has_pysyncobj():
-        assert (status, out) == (1, "")
-        assert ".[bench]" in err
-        return
-    assert status == 0, err
-    (point,) = json.loads(out)["points"]
-    assert point["ratios"]["pysyncobj-journal-unbatched"]["throughput"]["median"] > 0
 
 
 # bench.distance
@@ -357,17 +275,3 @@ def test_a_pause_counts_if_it_overlaps_the_period() -> None:
         (3.6, 6.5, 3.0),
     ):
         assert failover._longest_gap_s(times_s, begin_s, end_s) == longest_s
-
-
-# crowds.py
-
-
-@pytest.mark.slow
-async def test_many_leases_and_watches(tmp_path: Path) -> None:
-    """Their number is small here."""
-    numbers = ("--leases", "100", "--watches", "10", "--seconds", "1", "--kind", "quorumlog")
-    status, out, err = await program("crowds.py", *numbers, "--directory", str(tmp_path), "--json")
-    assert status == 0, err
-    found = json.loads(out)["quorumlog"]
-    assert list(found["writes_ms"]) == ["alone", "granting", "held", "expiring", "watched"]
-    assert found["reached_all_watches_ms"]["max"] >= found["reached_all_watches_ms"]["p50"] >= 0
