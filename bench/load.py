@@ -71,16 +71,6 @@ def _parser() -> argparse.ArgumentParser:
         help="open loop: the most requests in flight (default 10000)",
     )
     parser.add_argument(
-        "--op",
-        default="put",
-        metavar="OP[=SHARE],...",
-        help="put, get, txn, delete, range; mixed is put=50,get=50 (default put)",
-    )
-    parser.add_argument("--range-keys", type=int, default=10, metavar="N", help="keys per range (default 10)")
-    parser.add_argument(
-        "--serializable", action="store_true", help="serializable instead of linearizable reads"
-    )
-    parser.add_argument(
         "--count", type=int, default=0, help="total number of requests, instead of --duration"
     )
     parser.add_argument(
@@ -94,14 +84,6 @@ def _parser() -> argparse.ArgumentParser:
         "--directory",
         type=Path,
         help="the servers' data directory, if they run here: the report describes its disk",
-    )
-    parser.add_argument("--value-bytes", default="256", metavar="N|LOW-HIGH", help="default 256")
-    parser.add_argument("--keys", type=int, default=1000, help="number of distinct keys (default 1000)")
-    parser.add_argument(
-        "--key-distribution",
-        default="uniform",
-        metavar="uniform|zipf[:EXPONENT]",
-        help="how each request's key is chosen (default uniform)",
     )
     parser.add_argument(
         "--duration", type=float, default=5.0, metavar="S", help="measured seconds (default %(default)g)"
@@ -120,7 +102,29 @@ def _parser() -> argparse.ArgumentParser:
         help="load generator processes (default 1)",
     )
     parser.add_argument("--seed", type=int, default=0, help="seed of the random requests")
+    _add_workload_arguments(parser)
     return parser
+
+
+def _add_workload_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--op",
+        default="put",
+        metavar="OP[=SHARE],...",
+        help="put, get, txn, delete, range; mixed is put=50,get=50 (default put)",
+    )
+    parser.add_argument("--range-keys", type=int, default=10, metavar="N", help="keys per range (default 10)")
+    parser.add_argument(
+        "--serializable", action="store_true", help="serializable instead of linearizable reads"
+    )
+    parser.add_argument("--value-bytes", default="256", metavar="N|LOW-HIGH", help="default 256")
+    parser.add_argument("--keys", type=int, default=1000, help="number of distinct keys (default 1000)")
+    parser.add_argument(
+        "--key-distribution",
+        default="uniform",
+        metavar="uniform|zipf[:EXPONENT]",
+        help="how each request's key is chosen (default uniform)",
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -1,4 +1,4 @@
-"""The ports of a server: bound first, so that their numbers are known, and served later."""
+"""The listening sockets of a server."""
 
 from __future__ import annotations
 
@@ -15,13 +15,17 @@ from ngrpc.sockets.listener import Listener
 
 
 class Ports:
+    """Binds addresses at once, so that their port numbers are known, and accepts connections after `listen`.
+
+    `make_protocol` and `make_room` are passed to each `Listener`.
+    """
+
     def __init__(
         self,
         settings: Settings,
         make_protocol: Callable[[], asyncio.Protocol],
         make_room: Callable[[], None] = lambda: None,
     ) -> None:
-        """The functions are those of `Listener`."""
         self._settings = settings
         self._make_protocol = make_protocol
         self._make_room = make_room
@@ -31,7 +35,7 @@ class Ports:
         self._listeners: list[Listener] = []
 
     def bind(self, address: str, context: ssl.SSLContext | None) -> int:
-        """Return the number of the port. Raises RuntimeError."""
+        """Bind an address, and return its port; 1 for a UNIX socket, as in grpcio. Raises RuntimeError."""
         try:
             sockets = listening_sockets(address, reuses_port=self._settings.reuses_port)
         except (OSError, ValueError) as error:
@@ -60,7 +64,7 @@ class Ports:
         ]
 
     def accept_last(self) -> set[asyncio.Task[None]]:
-        """Like `Listener.accept_last`."""
+        """Accept the connections in the backlog of each socket. Return the tasks that set them up."""
         return set().union(*(listener.accept_last() for listener in self._listeners))
 
     def close(self) -> None:

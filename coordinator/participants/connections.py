@@ -24,7 +24,7 @@ import aiohappyeyeballs
 import httptools
 
 from coordinator.participants.target import Address, Origin
-from ngrpc.sockets.tcp_keepalive import enable_keepalive
+from quorumlog.keepalive import enable_keepalive
 
 CONNECTIONS_MAX: Final = 512
 """The most connections to all participants together, including idle ones: half of the usual limit on open

@@ -43,7 +43,7 @@ from kvstore.checking.history import (
     Watch,
 )
 from kvstore.checking.json_fields import Fault, Fields
-from quorumlog._text.files import parse, utf8_lines
+from quorumlog._text.files import NotText, decoded_lines, parse
 
 FORMAT: Final = "quorumlog-history"
 VERSION: Final = 1
@@ -279,27 +279,25 @@ def read_history(file: BinaryIO, name: str, *, progress: Callable[[int], None] |
     `name` is what errors call the file; `progress` is called periodically with the number of lines read.
     """
     reader = _Reader(name)
-    try:
-        for number, line in _lines(file, name):
-            reader.read_line(number, line)
-            if progress is not None and not number % PROGRESS_LINES:
-                progress(number)
-    except UnicodeDecodeError:
-        raise HistoryUnreadable(f"{name} begins as UTF-16, but is not valid") from None
+    for number, line in _lines(file, name):
+        reader.read_line(number, line)
+        if progress is not None and not number % PROGRESS_LINES:
+            progress(number)
     return reader.end()
 
 
-def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
-    for number, line in enumerate(utf8_lines(file, LINE_BYTES_MAX), start=1):
-        if number == 1:
-            packed = _COMPRESSED.get(line[:2])
-            if packed:
+def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, str]]:
+    """Yield the lines that are not blank, with their numbers."""
+    try:
+        for number, line in enumerate(decoded_lines(file, LINE_BYTES_MAX), start=1):
+            if number == 1 and (packed := _COMPRESSED.get(line.encode(errors="surrogateescape")[:2])):
                 raise HistoryUnreadable(f"{name} is compressed ({packed}): unpack it first")
-        if len(line) > LINE_BYTES_MAX:
-            limit = f"{LINE_BYTES_MAX // 2**20} MiB"
-            raise HistoryUnreadable(f"{name}, line {number}: longer than {limit}")
-        if not line.isspace():
-            yield number, line
+            if len(line) > LINE_BYTES_MAX:
+                raise HistoryUnreadable(f"{name}, line {number}: longer than {LINE_BYTES_MAX // 2**20} MiB")
+            if not line.isspace():
+                yield number, line
+    except NotText as error:
+        raise HistoryUnreadable(f"{name} is {error}") from None
 
 
 class _Reader:
@@ -311,12 +309,12 @@ class _Reader:
         self._watches: dict[int, Watch] = {}
         self._has_header = False
 
-    def read_line(self, number: int, line: bytes) -> None:
+    def read_line(self, number: int, line: str) -> None:
         try:
             try:
                 fields = _object_of(line)
             except Fault:
-                if self._has_header and not line.endswith(b"\n"):
+                if self._has_header and not line.endswith("\n"):
                     return  # torn: the writer was killed
                 raise
             if not self._has_header:
@@ -437,11 +435,12 @@ class _Reader:
         operation.error = fields.text("err", "")
 
 
-def _object_of(line: bytes) -> Fields:
+def _object_of(line: str) -> Fields:
     try:
-        value = parse(json.loads, line.decode().rstrip(", \r\n"))
-    except UnicodeDecodeError as error:
-        raise Fault("", f"is not UTF-8 at byte {error.start}") from None
+        line.encode()  # fails for the surrogates that stand for invalid bytes
+        value = parse(json.loads, line.rstrip(", \r\n"))
+    except UnicodeEncodeError as error:
+        raise Fault("", f"is not UTF-8 at byte {len(line[: error.start].encode())}") from None
     except RecursionError:
         raise Fault("", "is nested too deeply") from None
     except ValueError as error:  # also a number of thousands of digits

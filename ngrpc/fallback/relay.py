@@ -38,7 +38,7 @@ class RelayServer:
     def __init__(
         self, make_server: Callable[..., Any], settings: Settings, http1: Callable[[], asyncio.Protocol]
     ) -> None:
-        """`make_server` takes grpc.aio.server's argument `interceptors`."""
+        """Create the inner server by `make_server`, which takes grpc.aio.server's `interceptors`."""
         self.settings = settings
         self.undecided: set[ProtocolDetector] = set()
         self.connections: set[_Client] = set()

@@ -54,9 +54,11 @@ class HttpServer(Generic[AnyRequest]):
         answer_error: Callable[[Exception, AnyRequest], Response],
         expected_errors: tuple[type[Exception], ...] = (),
     ) -> None:
-        """`begin` takes a request whose headers have arrived, and returns the handler to call once its body
-        is complete. Both may raise `expected_errors`. Any other exception is logged, and becomes an
-        HttpError. `answer_error` returns the response for an expected error or an HttpError."""
+        """Create a server that passes each request to `begin` when its headers have arrived.
+
+        `begin` returns the handler to call once the body is complete. Both may raise `expected_errors`. Any
+        other exception is logged, and becomes an HttpError. `answer_error` returns the response for either.
+        """
         self.begin = begin
         self.settings = settings
         self.request_type = request_type

@@ -84,7 +84,7 @@ class ClientCall(Call):
         deserializer: Any,
         request: bytes | None,
     ) -> None:
-        """`request` is the only message, or None if messages will be written."""
+        """Begin the call. `request` is its only message, or None if messages will be written."""
         loop = asyncio.get_running_loop()
         self._channel = channel
         self._headers = headers

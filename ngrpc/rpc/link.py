@@ -32,7 +32,7 @@ class Link(_http2.LinkBase, asyncio.Protocol):
     """One connection. Wakes the call of each stream that has changed."""
 
     def __init__(self, settings: Settings, *, is_client: bool, memory: _http2.Memory | None = None) -> None:
-        """`memory` is shared by the connections of a server."""
+        """Create a connection. Those of one server share `memory`."""
         self._settings = settings
         self.stalled_write_s = settings.stalled_write_s
         http2 = _http2.Connection(

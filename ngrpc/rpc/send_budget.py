@@ -41,7 +41,7 @@ class SendBudget:
     """The budget of one connection for one kind of response."""
 
     def __init__(self, kind: Kind, settings: Settings, server_bytes: Counter[Kind]) -> None:
-        """`server_bytes`: what all connections of the server have reserved."""
+        """Create an empty budget. `server_bytes` counts what all connections of the server reserve."""
         self._kind = kind
         self._settings = settings
         self._server_bytes = server_bytes

@@ -99,7 +99,7 @@ class ServerContext(ServerCall, Identities):
         timeout_s: float | None,
         request: bytes | None = None,
     ) -> None:
-        """`request`: the first message, if it was taken from the stream already."""
+        """Start the handler. `request` is the first message, if it was taken from the stream already."""
         self._link = link
         self._stream = stream
         self._handler = handler

@@ -9,10 +9,10 @@ import os
 import socket
 import stat
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
-from ngrpc.sockets import names
-from ngrpc.sockets.tcp_keepalive import enable_keepalive
+from quorumlog.keepalive import enable_keepalive
 
 BACKLOG: Final = 1024
 """Connections that may wait to be accepted. The kernel may allow fewer."""
@@ -124,18 +124,36 @@ def _is_listening(path: str) -> bool:
 
 async def resolve_endpoint(endpoint: HostPort | str) -> list[HostPort | str]:
     """Return the numeric addresses of `endpoint`, in the resolver's order. Raises OSError."""
-    if isinstance(endpoint, str):
-        return [endpoint]
+    return [endpoint] if isinstance(endpoint, str) else [*await resolve_host(endpoint)]
+
+
+async def resolve_host(endpoint: HostPort) -> list[HostPort]:
     try:
         # A numeric address needs no resolver, and so no other thread.
         socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         return [endpoint]
     except socket.gaierror:
-        found = await names.look_up(endpoint.host, endpoint.port)
+        return [HostPort(address, endpoint.port) for address in await look_up(endpoint.host)]
     except UnicodeError as error:  # an invalid name, such as "a..b"
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from error
-    numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-    return [HostPort(socket.getnameinfo(address, numeric)[0], endpoint.port) for *_, address in found]
+
+
+async def look_up(name: str) -> tuple[str, ...]:
+    """Return the addresses of a host name. Raises the resolver's OSError.
+
+    Every call asks the resolver, so that a changed address is noticed at once. While the name server is down,
+    its last answer is used however old it is, so that a cluster outlasts that.
+    """
+    from quorumlog.io import LoopIo  # imported late: most commands dial a numeric address
+    from quorumlog.names import host_named
+
+    host = host_named(name)
+    try:
+        return await host.resolve(LoopIo(), inf, use_cache=False)
+    except OSError as error:
+        if stale := host.addresses:
+            return stale
+        raise error.__cause__ or error from None
 
 
 async def connect(endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any) -> Protocol:

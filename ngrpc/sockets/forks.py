@@ -17,7 +17,7 @@ class Socket(Protocol):
     """A socket, or what a transport gives as its `socket`."""
 
     def fileno(self) -> int:
-        """Return -1 once it is closed."""
+        """Return the file descriptor, or -1 once the socket is closed."""
 
 
 _sockets: WeakKeyDictionary[object, Socket] = WeakKeyDictionary()

@@ -23,8 +23,8 @@ from functools import partial
 from typing import Any, Final
 
 from ngrpc.sockets.forks import close_socket_on_fork
-from ngrpc.sockets.tcp_keepalive import enable_keepalive
 from ngrpc.tls.handshake import Handshake, is_plaintext, turn_away
+from quorumlog.keepalive import enable_keepalive
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class Listener:
         handshakes_max: float = math.inf,
         plaintext_reply: bytes = b"",
     ) -> None:
-        """`make_room` is called for each new connection when most descriptors are in use.
+        """Begin to listen. `make_room` is called for each new connection when most descriptors are in use.
 
         With `handshakes_max` TLS handshakes in progress, a new one ends the oldest, so that silent clients
         cannot lock others out. With `plaintext_reply`, refused clients are told why: by this reply if they

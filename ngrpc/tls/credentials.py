@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ngrpc.tls.expiry import first_to_expire, from_pem
 from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
 
 logger = logging.getLogger(__name__)
@@ -41,13 +40,6 @@ def channel_credentials(
     if bool(certificate) != bool(key):
         raise ValueError(f"{certificate or key}: a certificate and its key must be given together")
     return _ReloadingContext.of(_Files(False, certificate, key, authorities, restrictions))
-
-
-def certificate_expiry_s(credentials: ssl.SSLContext) -> float:
-    """Return the Unix time at which the certificate chain expires that a context from `server_credentials`
-    presents to new connections; 0 if it cannot be parsed."""
-    chain, authorities = map(from_pem, pem_in_use(credentials))
-    return first_to_expire(chain, authorities).expires_s if chain else 0
 
 
 def pem_in_use(credentials: ssl.SSLContext) -> tuple[bytes, bytes]:

@@ -7,13 +7,15 @@ Python has no callback for verifying certificates. So names and revocation are c
 from __future__ import annotations
 
 import ipaddress
+import re
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ngrpc.tls.revocation import revoked_serials
+_PEM_CRL: Final = re.compile(rb"-----BEGIN X509 CRL.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 
 
 class Restrictions(NamedTuple):
@@ -46,10 +48,10 @@ class Restrictions(NamedTuple):
                 raise ValueError(f"OpenSSL has none of the cipher suites {', '.join(self.ciphers)}") from None
         if self.needs_certificate:
             revoked = revoked_serials(self.crl) if self.crl else frozenset()
-            _after_handshake(context, partial(self._fault, revoked))
+            _after_handshake(context, partial(self._check_peer, revoked))
 
-    def _fault(self, revoked: frozenset[int], connection: ssl.SSLObject | ssl.SSLSocket) -> str:
-        """Return why the certificate of the other side is refused; "" if it is not."""
+    def _check_peer(self, revoked: frozenset[int], connection: ssl.SSLObject | ssl.SSLSocket) -> str | None:
+        """Return why the peer's certificate is rejected, if it is."""
         certificate: Mapping[str, Any] | None = connection.getpeercert()
         if not certificate:
             return "there is none"
@@ -62,35 +64,52 @@ class Restrictions(NamedTuple):
         alternatives = certificate.get("subjectAltName", ())
         if self.hosts and not any(_matches(host, *one) for host in self.hosts for one in alternatives):
             return "it names none of the allowed hosts"
-        return ""
+        return None
 
 
 UNRESTRICTED: Final = Restrictions()
 
 
-def _after_handshake(context: ssl.SSLContext, fault_of: Callable[[Any], str]) -> None:
-    """Let the handshakes of `context` fail if `fault_of(connection)` returns a reason."""
+def revoked_serials(path: str) -> frozenset[int]:
+    """Return the serial numbers in a file with one certificate revocation list in DER, or any number in PEM.
+
+    The file is trusted as it is, as in etcd. OpenSSL's own check would refuse every client once the list is
+    out of date, and every client of a CA that has issued no list. Raises OSError and ValueError, which name
+    the file.
+    """
+    from cryptography import x509  # imported late: it takes 40 ms and 10 MB
+
+    content = Path(path).read_bytes()
+    try:
+        lists = [*map(x509.load_pem_x509_crl, _PEM_CRL.findall(content))] or [x509.load_der_x509_crl(content)]
+        return frozenset(entry.serial_number for crl in lists for entry in crl)
+    except (ValueError, x509.InvalidVersion) as error:
+        raise ValueError(f"{path} is not a certificate revocation list in PEM or DER") from error
+
+
+def _after_handshake(context: ssl.SSLContext, check: Callable[[Any], str | None]) -> None:
+    """Let the handshakes of `context` fail if `check(connection)` returns a reason."""
 
     class Object(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
-            if fault := fault_of(self):
+            if reason := check(self):
                 with suppress(ssl.SSLError):
                     self.unwrap()  # the other side already takes the connection for established
-                raise _refusal(fault)
+                raise _refusal(reason)
 
     class Socket(ssl.SSLSocket):
         def do_handshake(self, block: bool = False) -> None:
             super().do_handshake(block)
-            if fault := fault_of(self):
-                raise _refusal(fault)
+            if reason := check(self):
+                raise _refusal(reason)
 
     context.sslobject_class, context.sslsocket_class = Object, Socket
 
 
-def _refusal(fault: str) -> ssl.SSLCertVerificationError:
-    error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {fault}")
-    error.reason, error.verify_message = "CERTIFICATE_VERIFY_FAILED", fault
+def _refusal(reason: str) -> ssl.SSLCertVerificationError:
+    error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {reason}")
+    error.reason, error.verify_message = "CERTIFICATE_VERIFY_FAILED", reason
     return error
 
 

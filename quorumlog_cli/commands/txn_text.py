@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from quorumlog._text.autocorrect import quoted_meant
-from quorumlog._text.files import utf8
+from quorumlog._text.files import decoded
 from quorumlog_cli.commands import kv
 from quorumlog_cli.console.arguments import OperationParser, to_bytes
 from quorumlog_cli.console.exits import UsageError
@@ -51,7 +51,7 @@ _ESCAPED: Final = {'"': '"', "\\": "\\", "n": "\n", "r": "\r", "t": "\t"}
 def parse_text(data: bytes, *, is_hex: bool) -> Txn:
     """Parse the three blocks. Raises UsageError, which names the line."""
     try:
-        text = os.fsdecode(utf8(data))
+        text = os.fsdecode(decoded(data, "surrogateescape").encode(errors="surrogateescape"))
     except ValueError as error:
         raise UsageError(f"the text is {error}") from None
     blocks: list[list[str]] = [[]]

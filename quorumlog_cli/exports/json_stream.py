@@ -7,15 +7,13 @@ bracket, comments that begin with # or //, and the fences of a Markdown code blo
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Final
 
 from quorumlog._text.autocorrect import quoted_meant
-
-PIECE_BYTES: Final = 256 * 1024
+from quorumlog._text.files import NotText, decoded_pieces
 
 STRING_CHARACTERS_MAX: Final = 128 * 1024 * 1024
 """Room for the largest value that a member can be set to accept, 60 MiB, in base64 or with escapes."""
@@ -196,15 +194,7 @@ def _string_mistake(message: str, character: str) -> str:
 
 
 def _decoded(file: BinaryIO) -> Iterator[str]:
-    """Yield the text of a file. Invalid bytes become surrogates, so that their reader can name the line."""
-    data = file.read(max(PIECE_BYTES, 4))
-    encoding = json.detect_encoding(data)
-    errors = "surrogateescape" if encoding.startswith("utf-8") else "surrogatepass"
-    decoder = codecs.getincrementaldecoder(encoding)(errors)
     try:
-        while data:
-            yield decoder.decode(data)
-            data = file.read(PIECE_BYTES)
-        yield decoder.decode(b"", final=True)
-    except UnicodeDecodeError:
-        raise InvalidFile(f"it begins as {encoding.upper()}, but is truncated or damaged") from None
+        yield from decoded_pieces(file)
+    except NotText as error:
+        raise InvalidFile(f"it is {error}") from None

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
+from quorumlog._text.files import decoded
+
 T = TypeVar("T")
 
 logger = logging.getLogger("quorumlog.serve")
@@ -29,8 +31,8 @@ class ReloadedFile(Generic[T]):
         self._path = path
         self._parse = parse
         self._polled = self._handled = self._content()
-        self._had_line_end = _has_line_end(self._polled)
         self.value = parse(path)
+        self._had_line_end = _has_line_end(self._polled)
 
     async def watch(self, on_reload: Callable[[T], None] = lambda _: None) -> None:
         """Keep `value` up to date until cancelled, and pass each new one to `on_reload`."""
@@ -48,8 +50,9 @@ class ReloadedFile(Generic[T]):
         self._handled = content
         try:
             value = self._parse(self._path)
+            has_line_end = _has_line_end(content)
             # The beginning of a line can be valid, and mean something else than the whole line.
-            if self._had_line_end and not _has_line_end(content):
+            if self._had_line_end and not has_line_end:
                 raise ValueError("it seems incomplete, because its last line has no line break")
         except (ValueError, OSError) as error:
             logger.error("cannot reload %s, so its previous content stays in use: %s", self._path, error)
@@ -57,7 +60,7 @@ class ReloadedFile(Generic[T]):
         if self._content() != content:  # it has changed while it was parsed
             self._handled = None
             return False
-        self.value, self._had_line_end = value, _has_line_end(content)
+        self.value, self._had_line_end = value, has_line_end
         logger.info("reloaded %s", self._path)
         return True
 
@@ -70,4 +73,4 @@ class ReloadedFile(Generic[T]):
 
 
 def _has_line_end(content: bytes | None) -> bool:
-    return content is not None and content.rstrip(b" \t\0").endswith(b"\n")  # UTF-16 adds a zero
+    return content is not None and decoded(content).rstrip(" \t").endswith("\n")

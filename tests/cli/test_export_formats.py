@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import KeyValue
+from quorumlog._text import files
 from quorumlog_cli.exports import formats, json_stream
 from quorumlog_cli.exports.formats import Reader
 from quorumlog_cli.exports.json_stream import InvalidFile
@@ -44,12 +45,12 @@ FILES = pytest.mark.parametrize("text", [EXPORT, ETCDCTL, CONSUL], ids=["export"
 DATA = st.binary() | st.text().map(str.encode)
 
 
-def entries(data: str | bytes, piece_bytes: int = json_stream.PIECE_BYTES) -> list[formats.Entry]:
-    with patch.object(json_stream, "PIECE_BYTES", piece_bytes):
+def entries(data: str | bytes, piece_bytes: int = files.PIECE_BYTES) -> list[formats.Entry]:
+    with patch.object(files, "PIECE_BYTES", piece_bytes):
         return list(Reader(io.BytesIO(data.encode() if isinstance(data, str) else data)).entries())
 
 
-def pairs(data: str | bytes, piece_bytes: int = json_stream.PIECE_BYTES) -> list[tuple[bytes, bytes]]:
+def pairs(data: str | bytes, piece_bytes: int = files.PIECE_BYTES) -> list[tuple[bytes, bytes]]:
     return [(entry.key, entry.value) for entry in entries(data, piece_bytes)]
 
 

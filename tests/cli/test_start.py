@@ -24,16 +24,8 @@ sys.exit(status)
 PARTS = ["ack_policy", "auth", "history", "lease", "lock", "service", "sync", "undo", "watch"]
 UNUSED = {
     *(f"kvstore.client.{part}" for part in PARTS),
-    *(
-        "raft",
-        "coordinator",
-        "quorumlog",
-        "ngrpc.rpc.server",
-        "ngrpc.tls.credentials",
-        "grpc",
-        "uvloop",
-        "psutil",
-    ),
+    *("raft", "coordinator", "grpc", "uvloop", "psutil", "cryptography"),
+    *("ngrpc.rpc.server", "ngrpc.tls.credentials", "quorumlog.errors", "quorumlog.io"),
     *("hashlib", "json", "shutil", "urllib.parse"),
 }
 FOR_LOCKS = {"kvstore.client.lease", "kvstore.client.lock", "kvstore.client.watch", "psutil", "shutil"}
@@ -44,7 +36,7 @@ FOR_LOCKS = {"kvstore.client.lease", "kvstore.client.lock", "kvstore.client.watc
     [
         ("put started v", set()),
         ("del started", set()),
-        ("txn", set()),
+        ("txn", {"json"}),
         ("member list", {"urllib.parse"}),
         ("status", {"urllib.parse"}),
         ("lock started -- true", FOR_LOCKS),

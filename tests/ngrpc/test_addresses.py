@@ -11,7 +11,6 @@ from unittest.mock import patch
 import pytest
 
 import ngrpc
-from ngrpc.sockets import names, tcp_keepalive
 from ngrpc.sockets.addresses import (
     HostPort,
     listening_host,
@@ -19,6 +18,7 @@ from ngrpc.sockets.addresses import (
     parse_target,
     resolve_endpoint,
 )
+from quorumlog import keepalive
 
 ANY_IPV4 = "0.0.0.0"  # noqa: S104
 
@@ -112,12 +112,10 @@ async def server():
 async def test_an_address_that_does_not_answer_does_not_delay_the_others(
     server, is_backlog_full, monkeypatch
 ):
-    async def look_up(host: str, port: int) -> list[object]:
-        return [
-            (socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")
-        ]
+    async def look_up(name: str) -> tuple[str, ...]:
+        return "127.0.0.2", "127.0.0.1"
 
-    monkeypatch.setattr(names, "look_up", look_up)
+    monkeypatch.setattr("ngrpc.sockets.addresses.look_up", look_up)
     with (
         socket.create_server(("127.0.0.2", server.port), backlog=0) as silent,
         contextlib.ExitStack() as stack,
@@ -136,4 +134,4 @@ async def test_both_ends_of_a_connection_have_tcp_keepalive(server):
         [accepted] = server.links
         for end in (link.transport.get_extra_info("socket") for link in (dialled, accepted)):
             assert end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == tcp_keepalive.INTERVAL_S
+            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == keepalive.INTERVAL_S

@@ -10,7 +10,6 @@ from tests.support import ROOT
 PRELUDE = """
 import asyncio, os, signal, socket, stat, threading
 from ngrpc.sockets import forks
-from ngrpc.sockets import names
 
 def in_child(check):
     if not (child := os.fork()):
@@ -39,19 +38,6 @@ async def main():
     in_child(lambda: is_socket(number))
 
 {library}.run(main())
-"""
-
-PENDING_LOOKUP = """
-parent = os.getpid()
-socket.getaddrinfo = lambda *_, **__: threading.Event().wait() if os.getpid() == parent else ["found"]
-
-async def begin():
-    asyncio.create_task(names.look_up("store.test", 1))
-    await asyncio.sleep(0)
-
-asyncio.run(begin())
-with names._lock:  # as if another thread had it
-    in_child(lambda: asyncio.run(names.look_up("store.test", 1)) == ["found"])
 """
 
 BUSY_CLIENT = """
@@ -83,7 +69,6 @@ asyncio.run(main())
 CASES = {
     "a closed socket is forgotten": REUSED_NUMBER.format(library="asyncio"),
     "also with uvloop": REUSED_NUMBER.format(library="uvloop"),
-    "a pending lookup is repeated": PENDING_LOOKUP,
     "a client's lock is free": BUSY_CLIENT,
     "a relay's sockets are closed": RELAY,
 }

@@ -14,8 +14,7 @@ import pytest
 import ngrpc
 from ngrpc.fallback import grpcio
 from ngrpc.tls import credentials as tls
-from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
-from ngrpc.tls.revocation import revoked_serials
+from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions, revoked_serials
 from tests.ngrpc.identity import Who
 from tests.support.tls_files import TLS_1_2, files, made
 

@@ -15,7 +15,8 @@ import pytest
 
 import ngrpc
 from kvstore.client import Client, Permission, Unavailable, prefix_range
-from ngrpc.tls.credentials import certificate_expiry_s
+from ngrpc.tls.credentials import pem_in_use
+from ngrpc.tls.expiry import from_pem
 from quorumlog_server.member.member import Member
 from quorumlog_server.settings.flags import ServeConfig
 from raft import ConfigError
@@ -176,4 +177,4 @@ def test_the_expiry_is_that_of_the_certificate_in_use(files: Path) -> None:
     credentials = ngrpc.server_credentials(str(files / "old.crt"), str(files / "old.key"))
     for suffix, days in (("crt", 30), ("key", 20_000)):
         (files / f"new.{suffix}").replace(files / f"old.{suffix}")
-        assert days_until(certificate_expiry_s(credentials)) == days
+        assert days_until(from_pem(pem_in_use(credentials)[0])[0].expires_s) == days

@@ -22,15 +22,16 @@ from threading import Thread
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
+from .keepalive import enable_keepalive
+
 Result = TypeVar("Result")
 
 CHUNK_BYTES: Final = 65_536
 REQUESTS_MAX: Final = 100
 """Concurrent requests per event loop; further ones wait. Each holds a file descriptor, and a process often
 has only 1,024. Without an event loop, the number of threads is the limit."""
-KEEPALIVE: Final = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 4}
-"""TCP keepalive probes a quiet connection every 15 seconds, so that no NAT or firewall forgets it, and closes
-it after four lost probes. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS."""
+KEEPALIVE_PROBES_MAX: Final = 4
+"""A connection is closed after so many unanswered probes, which take a minute."""
 
 
 def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -120,7 +121,7 @@ class BlockingIo:
         connected = socket.create_connection(address, _left_s(deadline))
         try:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _enable_keepalive(connected)
+            enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
             return _Socket(tls.wrap_socket(connected, server_hostname=host) if tls else connected)
         except BaseException:
             connected.close()
@@ -154,14 +155,6 @@ class _Socket:
 
     async def close(self) -> None:
         self._socket.close()
-
-
-def _enable_keepalive(connected: socket.socket) -> None:
-    with suppress(OSError):  # the system lacks an option, or the server has already closed the connection
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE.items():
-            if hasattr(socket, name):
-                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _left_s(deadline: float) -> float:
@@ -212,7 +205,7 @@ class LoopIo:
         opening = asyncio.open_connection(*address, ssl=tls, server_hostname=host if tls else None)
         reader, writer = await _until(deadline, opening)
         if not writer.is_closing() and (connected := writer.get_extra_info("socket")):
-            _enable_keepalive(connected)
+            enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
         # asyncio allocates 256 KiB for each read, which is so much that glibc may map and unmap it each time.
         if hasattr(writer.transport, "max_size"):  # TLS and uvloop reuse a buffer
             writer.transport.max_size = CHUNK_BYTES

@@ -38,8 +38,7 @@ _NO_ADDRESS: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EA
 
 
 class _Lookup(NamedTuple):
-    error: Future[str]
-    """Why it has failed; "" if it has succeeded."""
+    error: Future[Exception | None]
     began_s: float
     process: int
     """A forked child does not inherit the thread."""
@@ -64,10 +63,13 @@ class Host:
     def is_name(self) -> bool:
         return self._answered_s < inf
 
-    async def resolve(self, io: Io, deadline: float) -> tuple[str, ...]:
-        """Return at least one address. Raises OSError. After a TimeoutError, the lookup goes on."""
+    async def resolve(self, io: Io, deadline: float, *, use_cache: bool = True) -> tuple[str, ...]:
+        """Return at least one address. Without `use_cache`, even a fresh answer is looked up again.
+
+        Raises OSError, whose cause is the resolver's error. After a TimeoutError, the lookup goes on.
+        """
         known = self.addresses
-        if known and self._age_s() < FRESH_S:
+        if known and use_cache and self._age_s() < FRESH_S:
             return known
         lookup = self._begin_lookup()
         if known and self._age_s() < STALE_S_MAX:
@@ -80,7 +82,7 @@ class Host:
             error = await io.result(lookup.error, deadline)
         if (known := self.addresses) and self._age_s() < STALE_S_MAX:
             return known
-        raise OSError(f"cannot resolve {self._name}: {error}")
+        raise OSError(f"cannot resolve {self._name}: {error}") from error
 
     def refresh(self, interval_s: float) -> None:
         """Look the name up in the background, unless a lookup has begun within the last `interval_s`."""
@@ -95,11 +97,11 @@ class Host:
         lookup = self._lookup
         if lookup is not None and lookup.process == os.getpid() and not lookup.error.done():
             return lookup
-        error: Future[str] = Future()
+        error: Future[Exception | None] = Future()
         error.set_running_or_notify_cancel()  # so that no caller can cancel it
         lookup = self._lookup = _Lookup(error, time.monotonic(), os.getpid())
         if sum(each.process == lookup.process for each in _in_flight.copy()) >= LOOKUPS_MAX:
-            error.set_result(f"{LOOKUPS_MAX} other names wait for the name server")
+            error.set_result(OSError(f"{LOOKUPS_MAX} other names wait for the name server"))
             return lookup
         _in_flight.add(lookup)
         error.add_done_callback(lambda _: _in_flight.discard(lookup))
@@ -109,17 +111,17 @@ class Host:
             self._look_up(error)
         return lookup
 
-    def _look_up(self, outcome: Future[str]) -> None:
+    def _look_up(self, outcome: Future[Exception | None]) -> None:
         try:
             entries = socket.getaddrinfo(self._name, None, type=socket.SOCK_STREAM)
         except Exception as error:
             if isinstance(error, OSError) and error.errno in _NO_ADDRESS:
                 self.addresses = ()
-            outcome.set_result(str(error))
+            outcome.set_result(error)
         else:
             found = tuple(dict.fromkeys(_address(entry[4]) for entry in entries))
             self.addresses, self._answered_s = found, time.monotonic()
-            outcome.set_result("")
+            outcome.set_result(None)
 
 
 @lru_cache(maxsize=NAMES_MAX)

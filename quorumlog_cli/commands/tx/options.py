@@ -9,7 +9,7 @@ from math import ceil
 from typing import Final
 
 from quorumlog._text.durations import duration_s
-from quorumlog._text.files import utf8
+from quorumlog._text.files import decoded
 from quorumlog._text.words import plain
 from quorumlog_cli.cluster.defaults import default_coordinator_urls
 from quorumlog_cli.console.arguments import word
@@ -63,7 +63,7 @@ def token(args: argparse.Namespace) -> str:
     else:
         try:
             with open(path, "rb") as file:
-                text, source = utf8(file.read(_TOKEN_FILE_BYTES_MAX)).decode("ascii", "replace"), path
+                text, source = decoded(file.read(_TOKEN_FILE_BYTES_MAX), "replace"), path
         except OSError as error:
             raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
         except ValueError:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from contextlib import aclosing
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 import ngrpc
 from kvstore.client import Client, connection, watchdog
 from ngrpc.rpc import client as channels
-from ngrpc.sockets import names
 from ngrpc.sockets.addresses import parse_target
 from tests.support.endpoints import ScriptedServer, empty, failing, never
 from tests.support.relay import Relay
@@ -170,9 +168,9 @@ async def test_a_read_asks_the_others_again_while_one_member_is_silent():
 async def test_a_lookup_may_take_longer_than_the_connect_timeout(ours, call, monkeypatch):
     connect, has_timed_out = connection.Connection.connect, asyncio.Event()
 
-    async def look_up(host, port):
+    async def look_up(name):
         await has_timed_out.wait()
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
+        return ("127.0.0.1",)
 
     async def connect_once_in_a_hurry(self, deadline):
         try:
@@ -180,7 +178,7 @@ async def test_a_lookup_may_take_longer_than_the_connect_timeout(ours, call, mon
         finally:
             has_timed_out.set()
 
-    monkeypatch.setattr(names, "look_up", look_up)
+    monkeypatch.setattr("ngrpc.sockets.addresses.look_up", look_up)
     monkeypatch.setattr(connection.Connection, "connect", connect_once_in_a_hurry)
     endpoint = ours.replace("127.0.0.1", "slow.test")
     async with Client(endpoint, timeout_s=60, connect_timeout_s=60) as client:

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from ngrpc.sockets import names
 from raft.transport.peer_sender import Verdict, probe
 from tests.support.ports import free_ports
 
@@ -94,30 +93,29 @@ async def test_all_of_a_members_addresses_count(full_queue: str, listener: socke
     assert await probe([], PATIENT_S) is Verdict.UNKNOWN
 
 
-def resolve_to(monkeypatch: pytest.MonkeyPatch, *targets: tuple[str, int]) -> None:
+def resolve_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
     """Make every name resolve to these addresses."""
 
-    async def resolve(*_: object, **__: object) -> list[Any]:
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", target) for target in targets]
+    async def resolve(name: str) -> tuple[str, ...]:
+        return addresses
 
-    monkeypatch.setattr(names, "look_up", resolve)
+    monkeypatch.setattr("ngrpc.sockets.addresses.look_up", resolve)
 
 
 async def test_all_addresses_of_a_name_count(
     listener: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed = free_ports(1)[0]
-    resolve_to(monkeypatch, ("127.0.0.1", closed), ("127.0.0.2", closed))
-    assert await probe(["peer.example:1"], PATIENT_S) is Verdict.REFUSED
-    resolve_to(monkeypatch, ("127.0.0.2", closed), listener.getsockname())
-    assert await probe(["peer.example:1"], PATIENT_S) is Verdict.CONNECTED
+    resolve_to(monkeypatch, "127.0.0.2", "127.0.0.1")
+    assert await probe([f"peer.example:{closed}"], PATIENT_S) is Verdict.REFUSED
+    assert await probe([f"peer.example:{listener.getsockname()[1]}"], PATIENT_S) is Verdict.CONNECTED
 
 
 async def test_a_name_that_is_not_resolved_says_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object, **__: object) -> list[Any]:
         raise socket.gaierror(socket.EAI_AGAIN, "try again")
 
-    monkeypatch.setattr(names, "look_up", fail)
+    monkeypatch.setattr("ngrpc.sockets.addresses.look_up", fail)
     assert await probe(["peer.example:1"], PATIENT_S) is Verdict.UNKNOWN
 
 

@@ -22,8 +22,10 @@ _QUOTED: Final = rf"[{_QUOTE}]+([^{_QUOTE}]*)"
 
 
 def option_meant(argument: str) -> str | None:
-    """Return what `argument`, which does not begin with a hyphen, was before it was changed, if it was an
-    option or had one after a blank. Return None for any other text."""
+    """Return the option that `argument` was before autocorrection changed its dashes or spaces, if any.
+
+    `argument` does not begin with a hyphen.
+    """
     if argument.isascii():  # which saves most commands the time to compile the patterns
         return None
     found = re.fullmatch(_OPTION, argument, re.DOTALL)

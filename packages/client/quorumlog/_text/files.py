@@ -1,70 +1,80 @@
-"""Reads text files as people save them: with a byte-order mark, in UTF-16, or with a comma too many."""
+"""Reads text files as people save them: with a byte-order mark, in UTF-16, or with a comma too many.
+
+The encoding is chosen as for JSON: UTF-8, unless the first bytes are a byte-order mark or have zeros.
+"""
 
 from __future__ import annotations
 
 import codecs
+import json
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import BinaryIO, Final, TypeVar
 
 T = TypeVar("T")
 
-_UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_PIECE_BYTES: Final = 64 * 1024
+PIECE_BYTES: Final = 256 * 1024
 
-_TRIFLE: Final = re.compile(
+_TOLERATED: Final = re.compile(
     r'''("""[\s\S]*?"""|\'\'\'[\s\S]*?\'\'\'|"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\#[^\n]*)'''
     r"|[\u00a0\u2007\u202f\u3000]|,(?=\s*[\]}])"
 )
-"""A string or comment, in which everything counts; or a blank or comma that a parser does not accept."""
+"""Matches a string or comment, which is kept; or a no-break space or trailing comma, which is removed."""
 
 
-def utf8(data: bytes) -> bytes:
-    """Return the content of a text file in UTF-8 and without a byte-order mark. Anything else stays as it is,
-    valid or not. Raises ValueError if the file begins as UTF-16 and is not."""
-    if data.startswith(_UTF16_MARKS):
-        try:
-            return data.decode("utf-16").encode()
-        except UnicodeDecodeError:
-            raise ValueError("not valid UTF-16, as which it begins") from None
-    return data.removeprefix(codecs.BOM_UTF8)
+class NotText(ValueError):
+    """A file is not valid in its encoding. The message completes "the file is"."""
 
 
-def decoded(data: bytes) -> str:
-    """Return the text of a file that must be valid. Raises ValueError, which says what it is not."""
-    data = utf8(data)
+def decoded(data: bytes, errors: str = "strict") -> str:
+    """Return the text of a file. `errors` is the handler for invalid UTF-8. Raises NotText."""
+    encoding, errors = _codec(data, errors)
     try:
-        return data.decode()
+        return data.decode(encoding, errors)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"not UTF-8 text, because of line {line}: save it as UTF-8") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        problem = f"not UTF-8 text, because of line {line}" if error.encoding == "utf-8" else _invalid(error)
+        raise NotText(f"{problem}: save it as UTF-8") from None
 
 
-def utf8_lines(file: BinaryIO, line_bytes_max: int) -> Iterator[bytes]:
-    """Yield the lines of a text file as `utf8` returns them, each with its line end. A longer line than the
-    limit is the last one, and is cut. Raises ValueError, OSError."""
-    first = file.readline(line_bytes_max + 1)
-    if first.startswith(_UTF16_MARKS):
-        yield from _lines_of_utf16(first, file, line_bytes_max)
-        return
-    line = first.removeprefix(codecs.BOM_UTF8)
-    while line:
-        yield line
-        line = b"" if len(line) > line_bytes_max else file.readline(line_bytes_max + 1)
+def decoded_pieces(file: BinaryIO) -> Iterator[str]:
+    """Yield the text of a file of any size. Raises NotText, OSError.
+
+    Invalid UTF-8 becomes surrogates, so that the caller can name the line.
+    """
+    head = file.read(4)
+    pieces = chain([head], iter(partial(file.read, PIECE_BYTES), b""))
+    try:
+        yield from codecs.iterdecode(pieces, *_codec(head, "surrogateescape"))
+    except UnicodeDecodeError as error:
+        raise NotText(_invalid(error)) from None
 
 
-def _lines_of_utf16(first: bytes, file: BinaryIO, line_bytes_max: int) -> Iterator[bytes]:
-    decoder = codecs.getincrementaldecoder("utf-16")()
-    rest = decoder.decode(first)
-    for piece in iter(partial(file.read, _PIECE_BYTES), b""):
-        *lines, rest = (rest + decoder.decode(piece)).split("\n")
-        for line in lines:
-            yield f"{line}\n".encode()
-        if len(rest) > line_bytes_max:
+def decoded_lines(file: BinaryIO, characters_max: int) -> Iterator[str]:
+    """Yield the lines of a file, with their line ends. An overlong line is cut, and is the last."""
+    parts: list[str] = []
+    for piece in decoded_pieces(file):
+        *ends, rest = piece.split("\n")
+        for end in ends:
+            yield "".join((*parts, end, "\n"))
+            parts.clear()
+        parts.append(rest)
+        if sum(map(len, parts)) > characters_max:
             break
-    if rest:
-        yield rest.encode()
+    if any(parts):
+        yield "".join(parts)
+
+
+def _codec(head: bytes, errors: str) -> tuple[str, str]:
+    """Return the encoding of a file that begins with `head`, and the error handler for it."""
+    encoding = json.detect_encoding(head)
+    return encoding, errors if encoding.startswith("utf-8") else "strict"
+
+
+def _invalid(error: UnicodeDecodeError) -> str:
+    return f"not valid {error.encoding[:6].upper()}, although it begins like that"
 
 
 def parse(parser: Callable[[str], T], text: str) -> T:
@@ -73,7 +83,7 @@ def parse(parser: Callable[[str], T], text: str) -> T:
     try:
         return parser(text)
     except ValueError:
-        tidy = _TRIFLE.sub(lambda found: found[1] or " ", text)
+        tidy = _TOLERATED.sub(lambda found: found[1] or " ", text)
         if tidy == text:
             raise
     return parser(tidy)

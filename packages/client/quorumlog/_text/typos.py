@@ -1,4 +1,4 @@
-"""Guesses what a mistyped name was meant to be.
+"""Suggests the closest name for a mistyped one.
 
 The guess is only shown: carrying it out could delete what nobody wanted to delete.
 """

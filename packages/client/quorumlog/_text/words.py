@@ -1,23 +1,22 @@
-"""Removes what is around a word, and splits lists of words."""
+"""Strips blanks and quotes from words, and splits lists of words."""
 
 from __future__ import annotations
 
 from typing import Final
 
-_UNSEEN: Final = (
+_INVISIBLE: Final = (
     "".join(map(chr, (*range(9, 14), *range(28, 33), *range(0x2000, 0x2010), *range(0x2028, 0x2030))))
-    + "\x85\xa0\u2060\u3000\ufeff\udcff\udcfe"
+    + "\x85\xa0\u2060\u3000\ufeff"
 )
-"""Blanks, line ends, marks for the direction of text, and byte-order marks. The last two characters are the
-mark of UTF-16 in an argument, as in `--endpoints "$(cat FILE)"`."""
+"""Blanks, line ends, marks for the direction of text, and byte-order marks."""
 
 _QUOTES: Final = ('""', "''", "\u201c\u201d", "\u201e\u201c", "\u2018\u2019")
-"""Pairs of them: ours, and those of text programs."""
+"""Pairs of quotes: those of ASCII, and the typographic ones of word processors."""
 
 
 def plain(text: str) -> str:
-    """Return `text` without the blanks and unseen characters around it."""
-    return text.strip(_UNSEEN)
+    """Return `text` without the blanks and invisible characters around it."""
+    return text.strip(_INVISIBLE)
 
 
 def unquoted(text: str) -> str:
@@ -36,5 +35,5 @@ def split_pair(text: str) -> tuple[str, str, str]:
 
 
 def split_list(text: str) -> list[str]:
-    """Return the words between commas or line ends. Empty ones count for nothing."""
+    """Return the words between commas or line ends. Empty ones are dropped."""
     return [word for word in map(plain, text.replace("\n", ",").split(",")) if word]
