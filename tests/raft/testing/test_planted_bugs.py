@@ -110,8 +110,8 @@ def test_a_missing_guard_of_follower_commit_is_found(name: str) -> None:
 def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
     """After a method is renamed, the bug that replaces it would otherwise do nothing."""
     found = 0
-    shipped = [each.name for each in pkgutil.iter_modules(planted_bugs.__path__, f"{planted_bugs.__name__}.")]
-    for module in shipped:
+    modules = [each.name for each in pkgutil.iter_modules(planted_bugs.__path__, f"{planted_bugs.__name__}.")]
+    for module in modules:
         for cls in vars(importlib.import_module(module)).values():
             if not inspect.isclass(cls) or cls.__module__ != module or cls.__base__ is object:
                 continue

@@ -173,8 +173,8 @@ class Process:
             factories=NodeFactories(random_bits=world.random.getrandbits, clock_s=self.loop.time),
         )
 
-    def refusal(self) -> str:
-        return ""
+    def refusal(self) -> str | None:
+        return None
 
     def names(self) -> dict[NodeId, str]:
         return {}
