@@ -8,6 +8,7 @@ import re
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, nullcontext
 from itertools import product
 
 import aiohttp
@@ -155,6 +156,18 @@ def test_an_xa_branch_is_decided_once(service, calls, responses, ledger):
 
     assert [call(op) for op in calls.split()] == responses
     assert (service.ledger(), service.server.prepared()) == (ledger, [])
+
+
+def test_a_decision_need_not_wait_until_the_server_notices_a_closed_connection(service, monkeypatch):
+    with ExitStack() as connections:
+
+        def closing_later(connection):
+            return nullcontext(connections.enter_context(closing(connection)))
+
+        monkeypatch.setattr("tests.interop.specified_barrier.closing", closing_later)
+        service.barrier.prepare(service.query("xa", "action"), service.work("xa"))
+        assert service.barrier.decide(service.query("xa", "commit")) == (200, None)
+    assert (service.ledger(), service.server.prepared()) == (["xa"], [])
 
 
 def test_a_rollback_that_overtakes_the_first_phase_fails_and_its_retry_succeeds(service):
