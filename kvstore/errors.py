@@ -116,7 +116,6 @@ VALUE_PROVIDED = _invalid("value is provided")
 LEASE_PROVIDED = _invalid("lease is provided")
 TOO_MANY_OPS = _invalid("too many operations in txn request")
 DUPLICATE_KEY = _invalid("duplicate key given in txn request")
-INVALID_CLIENT_API_VERSION = _invalid("invalid client api version")
 INVALID_SORT_OPTION = _invalid("invalid sort option")
 MEMBER_BAD_URLS = _invalid("given member URLs are invalid")
 REQUEST_TOO_LARGE = _invalid("request is too large")
@@ -126,8 +125,6 @@ AUTH_FAILED = _invalid("authentication failed, invalid user ID or password")
 PERMISSION_NOT_GIVEN = _invalid("permission not given")
 INVALID_AUTH_MANAGEMENT = _invalid("invalid auth management")
 AUTH_OLD_REVISION = _invalid("revision of auth store is old")
-WRONG_DOWNGRADE_FORMAT = _invalid("wrong downgrade target version format")
-INVALID_DOWNGRADE_TARGET = _invalid("invalid downgrade target version")
 
 # NotFound
 LEASE_NOT_FOUND = Fault(Code.NOT_FOUND, "etcdserver: requested lease not found")
@@ -159,7 +156,6 @@ LEARNER_NOT_READY = _precondition(
     "can only promote a learner member which is in sync with leader", retryable=True
 )
 TOO_MANY_LEARNERS = _precondition("too many learner members in cluster")
-CLUSTER_ID_MISMATCH = _precondition("cluster ID mismatch")
 ROOT_USER_MISSING = _precondition("root user does not exist")
 ROOT_ROLE_MISSING = _precondition("root user does not have root role")
 USER_EXISTS = _precondition("user name already exists")
@@ -170,8 +166,6 @@ ROLE_NOT_GRANTED = _precondition("role is not granted to the user")
 PERMISSION_NOT_GRANTED = _precondition("permission is not granted to the role")
 AUTH_NOT_ENABLED = _precondition("authentication is not enabled")
 NOT_THE_LEADER = _precondition("not leader")
-DOWNGRADE_IN_PROGRESS = _precondition("cluster has a downgrade job in progress")
-NO_DOWNGRADE = _precondition("no inflight downgrade job")
 BAD_TRANSFEREE = _precondition("bad leader transferee")
 
 # OutOfRange
@@ -179,17 +173,11 @@ COMPACTED = Fault(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has be
 FUTURE_REVISION = Fault(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
 LEASE_TTL_TOO_LARGE = Fault(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 
-# Unavailable. In etcd 3.6, the three in the middle became FailedPrecondition. `learner_refusal` sends either.
+# Unavailable. In etcd 3.6, LEARNER_UNSUPPORTED became FailedPrecondition. `learner_refusal` sends either.
 NO_LEADER = _unavailable("no leader")
-LEADER_CHANGED = _unavailable("leader changed")
 SERVER_STOPPED = _unavailable("server stopped")
 TIMEOUT = _unavailable("request timed out")
-TIMEOUT_LEADER_FAILURE = _unavailable("request timed out, possibly due to previous leader failure")
-TIMEOUT_CONNECTION_LOST = _unavailable("request timed out, possibly due to connection lost")
-TIMEOUT_APPLIED_INDEX = _unavailable("request timed out, waiting for the applied index took too long")
-NOT_CAPABLE = _unavailable("not capable")
 LEARNER_UNSUPPORTED = _unavailable("rpc not supported for learner")
-CLUSTER_VERSION_UNKNOWN = _unavailable("cluster version not found during downgrade")
 UNHEALTHY = _unavailable("unhealthy cluster")
 
 # DataLoss, Unknown

@@ -17,7 +17,7 @@ LOCK_LEASES: Final = range(0x716C6F << _RANDOM_BITS, 0x716C70 << _RANDOM_BITS)
 
 KEPT_ALIVE_LEASES: Final = range(0x716C6E << _RANDOM_BITS, LOCK_LEASES.start)
 """The ids of the other leases that kvstore.client keeps alive. They are ordinary leases to a member, but an
-undo spares their keys (`kvstore.client.held_keys`)."""
+undo spares their keys (`kvstore.client.undo`)."""
 
 _PLAIN_LEASES: Final = range(1, KEPT_ALIVE_LEASES.start)
 

@@ -70,14 +70,12 @@ from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest, TxnResponse
 from kvstore.results import DeferredDelete
 from kvstore.slices import Sliced, run_in_background, run_sliced
 from kvstore.snapshots import queries
-from kvstore.snapshots.background_hash import BackgroundHash
 from kvstore.snapshots.backup import SnapshotHeader, snapshot_end, snapshot_pieces
 from kvstore.snapshots.checkpoint import CheckpointSource
-from kvstore.snapshots.contents import backup_records
-from kvstore.snapshots.gather import gather_records
+from kvstore.snapshots.contents import BackgroundHash, backup_records
 from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import share_values
-from kvstore.snapshots.source import StateSource
+from kvstore.snapshots.source import StateSource, gather_records
 from kvstore.storage import leveldb, plyvel
 from kvstore.storage.damage import Damage, ValueDamaged, ValueId, is_damaged, read_value
 from kvstore.storage.database import Database
@@ -189,15 +187,6 @@ class State(ABC):
             return begin
         with _Reading(self) as view:
             return self.compact_revision if kept_deletes.are_complete(view, self._swept) else begin
-
-    @property
-    def written_revision(self) -> int:
-        """The revision up to which all events are written. Above it, the events of deferred deletes may be
-        missing for a while (kvstore.mvcc.deletes), although `events_after` returns them."""
-        for tombstone in self._range_tombstones:
-            if tombstone.is_unwritten:
-                return tombstone.revision - 1
-        return self.revision
 
     def size_bytes(self) -> int:
         """Return the size of the state on disk."""

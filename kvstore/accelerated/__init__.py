@@ -1,8 +1,8 @@
 """The store's compiled code. It is optional, and never changes a result: the Python code defines those.
 
-    _apply.pyx        applies small commands, answers small reads, and encodes messages (interface.py)
+    _apply.pyx        applies small commands, answers small reads, and encodes messages (`Routines`)
     _known_keys.pyx   the index of live keys (kvstore.mvcc.known_keys)
-    _gather.pyx       reads large values in bulk (kvstore.snapshots.gather)
+    _gather.pyx       reads large values in bulk (kvstore.snapshots.source)
     _sweep.pyx        finds superseded versions (kvstore.mvcc.compaction, kvstore.mvcc.predecessors)
 
 Commands reach it only through `apply`. A new kind of command needs no change here. A change to what a put,
@@ -11,11 +11,17 @@ delete or txn does must be made in _apply.pyx too: tests/kvstore/mvcc/test_compi
 
 from __future__ import annotations
 
-from kvstore.accelerated.interface import Routines
+from collections.abc import Iterable, Mapping
+from typing import Protocol, TypeAlias, TypeVar
+
 from kvstore.commands import CommandKind
-from kvstore.results import RESPONSE_TYPES, FirstRevision, PlainOutcome, Result
+from kvstore.results import RESPONSE_TYPES, FirstRevision, PlainOutcome, Result, Revision
 from ngrpc.extensions import load
 from raft import Command
+
+T = TypeVar("T")
+
+Records: TypeAlias = dict[bytes, bytes | None]
 
 routines: Routines | None = load("kvstore.accelerated._apply", version=15)
 key_index = load("kvstore.accelerated._known_keys", version=4)
@@ -23,6 +29,39 @@ bulk_reader = load("kvstore.accelerated._gather", version=2)
 sweep = load("kvstore.accelerated._sweep", version=1)
 
 _SINGLE_WRITES = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
+
+
+class Routines(Protocol):
+    """The functions of _apply.pyx, for the type checker. Their documentation is there."""
+
+    def write(self, overlay: object, command: bytes, wants_response: bool) -> bytes | Revision | None: ...
+    def writes(
+        self, overlay: object, command: bytes, wants_responses: bool
+    ) -> list[tuple[int, bytes] | Revision] | None: ...
+    def puts(self, overlay: object, command: bytes) -> Revision | None: ...
+    def txns(self, overlay: object, command: bytes, outcome: type[PlainOutcome]) -> list[Result] | None: ...
+
+    def read(self, db: object, known_keys: object, pending: Records, request: bytes) -> bytes | None: ...
+    def keys_of(self, command: bytes) -> list[bytes]: ...
+    def check_write(self, kind: int, request: bytes, ops_max: int, reserved: bytes) -> bool | None:
+        """Return whether a write that may join a batch is plain; None for any other request."""
+
+    def fill_batch(self, batch: object, records: Records, known_keys: object) -> int: ...
+    def changes(
+        self,
+        records: Mapping[bytes, bytes | None],
+        prefix: bytes,
+        ignored: tuple[bytes, ...],
+        change: type[T],
+        as_text: bool,
+    ) -> list[T]: ...
+
+    def encode_items(self, items: list[tuple[bytes, bytes]]) -> bytes: ...
+    def encode_put_event(self, key: bytes, event: bytes, previous: bytes | None) -> bytes: ...
+    def encode_batch(self, kind: int, requests: Iterable[bytes]) -> bytes: ...
+    def encode_txn(
+        self, revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes: Iterable[str]
+    ) -> bytes: ...
 
 
 def apply(overlay: object, command: Command) -> Result | None:

@@ -4,18 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quorumlog._text.words import plain, split_list
+from quorumlog._text.words import plain
 
 DEFAULT_PORT_HINT = 2379
 TLS_PREFIX = "https://"
 ENDPOINTS_MAX = 64
 """More than the voters and learners of any cluster. It catches a file that was given by mistake."""
-
-
-def parse_endpoints(text: str) -> tuple[str, ...]:
-    """Parse a list of endpoints, with commas or line ends between them. Raises ValueError with a
-    message for the user."""
-    return check_endpoints(split_list(text))
 
 
 def check_endpoints(endpoints: Iterable[str], *, prefers_tls: bool = False) -> tuple[str, ...]:

@@ -24,7 +24,6 @@ from typing import Any, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from kvstore.client.arguments import check_seconds
-from kvstore.client.cancellation import despite_cancellation
 from kvstore.client.connection import (
     MESSAGE_BYTES_MAX,
     RANGE,
@@ -42,6 +41,7 @@ from kvstore.client.login import AuthenticatedConnection, Login
 from kvstore.client.nearest import NearestEndpoint, first_to_connect
 from kvstore.client.sessions import IdempotentWrite, Sessions, SessionWrite
 from kvstore.client.watchdog import Watchdog
+from quorumlog.cancellation import despite_cancellation
 
 _BACKOFF_S_MIN = 0.05
 _BACKOFF_S_MAX = 0.5

@@ -7,8 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from kvstore.client.changed_keys import changed_keys
-from kvstore.client.changes import Past
+from kvstore.client.changes import Past, changed_keys
 from kvstore.client.errors import COMPACTED_TEXT, RequestRefused, is_too_large
 from kvstore.client.results import KeyValue
 from kvstore.client.watch import HistoryCompacted

@@ -9,12 +9,12 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Final
 
-from kvstore.client.cancellation import despite_cancellation
 from kvstore.client.errors import ClientError
 from kvstore.client.interface import BasicClient
 from kvstore.client.lease import LeaseLost
 from kvstore.client.prefix_cache import states
 from kvstore.registry import ServiceInstance, check_name, instances_from, prefix_of
+from quorumlog.cancellation import despite_cancellation
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ An undo that would be partial is a *conflict*, and is refused unless the caller 
 is no conflict if all keys in the last two rows are absent: then no value is lost, and no wrong one stays.
 
 An undo of all revisions since one also meets what other clients have done meanwhile. It leaves two kinds of
-keys alone, without a conflict: those of locks, elections and registrations (held_keys.py), and those that
+keys alone, without a conflict: those of locks, elections and registrations (`is_held`), and those that
 have *expired*. Such a key is absent, its former lease has ended, and no txn has moved it to another key.
 
 A first pass judges all keys, checks that the user may write them, and writes nothing. If the writes fit into
@@ -28,9 +28,9 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
 
+from kvstore import registry
 from kvstore.client.auth import Auth
-from kvstore.client.changed_keys import changed_keys, narrowed
-from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, Past
+from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, Past, changed_keys, narrowed
 from kvstore.client.errors import (
     COMPACTED_TEXT,
     FUTURE_REVISION_TEXT,
@@ -45,13 +45,12 @@ from kvstore.client.errors import (
     is_too_large,
 )
 from kvstore.client.failover import Failover
-from kvstore.client.held_keys import is_held, is_released_by_delete
 from kvstore.client.history import moved_keys
 from kvstore.client.operations import LARGEST_INT64, TXN_OPERATIONS_MAX, Compare, Delete, Put, Txn
-from kvstore.client.probe import probe
-from kvstore.client.readable import has_unreadable_keys, readable_ranges
+from kvstore.client.permissions import has_unreadable_keys, probe, readable_ranges
 from kvstore.client.results import AckReport, KeyValue
 from kvstore.key_ranges import RESERVED_PREFIX, KeyRange, prefix_range
+from kvstore.lock_leases import KEPT_ALIVE_LEASES, LOCK_LEASES
 
 LISTED_KEYS_MAX: Final = 1000
 """How many keys of each kind a result lists. A revision may have changed millions."""
@@ -504,3 +503,27 @@ def _detaches(before: KeyValue | None, now: KeyValue | None) -> bool:
 
 def _content(kv: KeyValue | None) -> tuple[bytes, int] | None:
     return (kv.value, kv.lease) if kv else None
+
+
+def is_held(kv: KeyValue) -> bool:
+    """Return whether this is the key of a lock, an election or a registration, which has a live holder.
+
+    A holder notices only at its next renewal that its key is gone, if at all. The store does not record
+    whether anybody renews a lease, so these keys are told from keys with a TTL by their names and lease ids.
+    """
+    return bool(kv.lease) and (
+        _is_lock(kv)
+        or kv.key.startswith(registry.PREFIX)
+        or kv.lease in KEPT_ALIVE_LEASES
+        or kv.lease in LOCK_LEASES
+    )
+
+
+def is_released_by_delete(kv: KeyValue) -> bool:
+    """Return whether this is a lock of one of etcd's clients, which delete the key and keep the lease.
+    If the key were restored, nobody would release it again."""
+    return _is_lock(kv) and kv.lease not in LOCK_LEASES
+
+
+def _is_lock(kv: KeyValue) -> bool:
+    return bool(kv.lease) and kv.key.endswith(b"/%x" % kv.lease)

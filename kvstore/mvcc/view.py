@@ -470,7 +470,7 @@ class Overlay:
         self.committed_records = self.committed_bytes = 0
         """The length of `pending`, and `pending_bytes`, before the group under way."""
         self.lease_records: set[bytes] = set()
-        """The pending records that `kvstore.mvcc.lease_table` mirrors."""
+        """The pending records that `kvstore.mvcc.leases` mirrors."""
         self.has_published = False
         """Whether a member's published attributes are among the pending records."""
         self._order: list[bytes] = []

@@ -1,8 +1,14 @@
-"""Which records of a state go into a backup. backup.py has the format of the file."""
+"""Selects the records of a state that go into a backup, and hashes the backup as it is sent.
+
+backup.py has the format of the file.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
 from collections.abc import Iterator
+from typing import Final
 
 from kvstore.auth.state import without_token_key
 from kvstore.mvcc.history import event_records, index_records
@@ -25,6 +31,9 @@ from kvstore.mvcc.keys import (
 from kvstore.mvcc.leases import has_lease
 from kvstore.mvcc.scans import Record, Scan, filtered, in_slices
 from kvstore.mvcc.view import SnapshotView
+
+JOB_BYTES: Final = 1024 * 1024
+"""How much the thread gets at a time, since handing over a job takes the event loop's time."""
 
 
 def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None) -> Scan:
@@ -60,3 +69,39 @@ def _metadata(view: SnapshotView) -> Iterator[Record | None]:
             # It is meaningless without leases, and a backup of format 2 must not have it.
             is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
         yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
+
+
+class BackgroundHash:
+    """Computes the SHA-256 of a stream in a thread, while its next part is produced. Holds at most two jobs.
+
+    On a CPU without SHA instructions, hashing is a third of the work of a backup.
+    """
+
+    def __init__(self) -> None:
+        self._hash = hashlib.sha256()
+        self._pieces: list[bytes] = []
+        self._job: asyncio.Future[None] | None = None
+        self._submitted_bytes = 0
+        self.size_bytes = 0
+        """The size of the stream so far."""
+
+    async def update(self, piece: bytes) -> None:
+        """Add a piece. This waits only if the thread has fallen behind."""
+        self._pieces.append(piece)
+        self.size_bytes += len(piece)
+        if self.size_bytes - self._submitted_bytes >= JOB_BYTES:
+            if self._job is not None:
+                await self._job
+            self._job = asyncio.get_running_loop().run_in_executor(None, self._add, self._pieces)
+            self._pieces, self._submitted_bytes = [], self.size_bytes
+
+    async def finish(self) -> hashlib._Hash:
+        """Return the hash object, with all pieces added."""
+        if self._job is not None:
+            await self._job
+        self._add(self._pieces)
+        return self._hash
+
+    def _add(self, pieces: list[bytes]) -> None:
+        for piece in pieces:  # joining them first would be slower
+            self._hash.update(piece)

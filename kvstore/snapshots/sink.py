@@ -1,7 +1,7 @@
 """Receives a snapshot from another member: builds it next to the current state, checks it, and switches.
 
     write     gives each chunk to a builder, which fills a new slot (kvstore.storage.slots). The first chunk
-              shows whether files arrive (checkpoint_builder.py) or records (record_builder.py)
+              shows whether files arrive (`CheckpointBuilder`) or records (`RecordBuilder`)
     finish    lets the builder verify the state, and syncs it. The new state must contain the latest changes
               of the current one. Otherwise the cluster has lost writes that this member has applied
     commit    activates the slot: from here on a restart finds this state
@@ -19,15 +19,30 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from itertools import islice
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
-from kvstore.mvcc.keys import EVENT, EVENT_END, EVENT_PUT, META_POSITION, POSITION, unpack_revision
+from kvstore.mvcc.keys import (
+    EVENT,
+    EVENT_END,
+    EVENT_PUT,
+    FORMAT,
+    FORMAT_WITH_VALUE_FILES,
+    META_POSITION,
+    POSITION,
+    unpack_revision,
+)
 from kvstore.snapshots import checkpoint
-from kvstore.snapshots.checkpoint_builder import CheckpointBuilder
-from kvstore.snapshots.record_builder import RecordBuilder
-from kvstore.storage import plyvel, slots
+from kvstore.snapshots.checkpoint import CheckpointBuilder
+from kvstore.snapshots.chunks import ChunkDecoder, position_of
+from kvstore.snapshots.record_checks import RecordChecks
+from kvstore.snapshots.shared_values import unshare_values
+from kvstore.storage import leveldb, migrations, plyvel, slots
 from kvstore.storage.database import Database
 from kvstore.storage.errors import HistoriesDiverged, StateFailed, StateWorkStopped, reason_of
+
+MEMTABLE_BYTES_MAX: Final = 8 * 1024 * 1024
+
+_COUNTED_AT_ONCE: Final = 4096
 
 logger = logging.getLogger(__name__)
 
@@ -35,18 +50,62 @@ COMPARED_MAX: Final = 64
 """How many of the current state's latest events are looked up in the received state."""
 
 
-class Builder(Protocol):
-    """Builds a state in an empty slot. Its methods raise ValueError for bad data, and also StateError,
-    OSError and plyvel.Error."""
+class RecordBuilder:
+    """Builds a state from the records of another member (source.py).
+
+    Records arrive in key order, except for the latest versions of large values (shared_values.py), of which
+    LevelDB gets only pointers. So its tables need little compaction, and a small memtable is enough. At the
+    end the state is flushed, closed, and reopened as at a start, and its records are counted.
+    """
+
+    def __init__(self, slot: str) -> None:
+        """Raises StateError."""
+        self._slot = slot
+        self._checks = RecordChecks()
+        self._chunks = ChunkDecoder()
+        self._engine = leveldb.open_level_db(slot, create=True, memtable_bytes_max=MEMTABLE_BYTES_MAX)
 
     def write(self, data: bytes) -> None:
-        """Take the next chunk."""
+        checks = self._checks
+        position, records = self._chunks.unpack(data)
+        if position != (position_of(checks.last) if checks.count else b""):
+            raise ValueError("a chunk that does not follow the one before")
+        state_format = self._chunks.state_format
+        shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
+        checks.check(records)
+        checks.check_shared(shared)
+        leveldb.bulk_load(self._engine, shared + records, state_format)
 
     def finish(self, should_stop: Callable[[], bool]) -> Database:
-        """Verify the complete state, and return it with nothing left to flush."""
+        self._checks.end()
+        leveldb.sync_level_db(self._engine)
+        self._engine.close()
+        self._engine = leveldb.open_level_db(self._slot)
+        database = Database(self._engine, self._slot)
+        if database.facts.format != max(self._chunks.state_format, FORMAT):
+            raise ValueError("its chunks and its state have different formats")
+        self._count(should_stop)
+        if self._checks.agree_on_keys:
+            migrations.record_repaired(self._slot)
+        else:
+            database.repair_state(should_stop)
+        return database
+
+    def _count(self, should_stop: Callable[[], bool]) -> None:
+        found = 0
+        # plyvel may mistake corruption in the last block for the end. The count detects that too.
+        with self._engine.iterator(include_value=False, verify_checksums=True, fill_cache=False) as records:
+            for _ in records:
+                found += 1
+                if found % _COUNTED_AT_ONCE == 0 and should_stop():
+                    raise StateWorkStopped(self._slot)
+        if found != self._checks.count:
+            raise StateFailed(
+                self._slot, f"{self._checks.count} records were written, but {found} were read back"
+            )
 
     def close(self) -> None:
-        """Close all files, at any stage."""
+        self._engine.close()
 
 
 class _Stage(Enum):
@@ -107,7 +166,7 @@ class StateSink:
         self._stage = _Stage.WRITING
         self._is_broken = False
         """A step has failed, or is running."""
-        self._builder: Builder | None = None
+        self._builder: CheckpointBuilder | RecordBuilder | None = None
         self._database: Database | None = None
         self.slot = slots.make_slot(path)
 

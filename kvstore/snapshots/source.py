@@ -18,16 +18,18 @@ after any chunk with exactly the chunks that would have followed. Nothing comes 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 
+from zlib_ng.zlib_ng import crc32
+
+from kvstore import accelerated
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
-from kvstore.mvcc.scans import one_by_one
+from kvstore.mvcc.scans import Record, one_by_one
 from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
 from kvstore.snapshots.chunks import is_after, pack_chunk, pack_parts, position_of, split_position, start_of
-from kvstore.snapshots.gather import gather_records
 from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.storage import plyvel
@@ -144,3 +146,22 @@ class StateSource:
         for each in running:
             each.close()  # releases its LevelDB iterator
         self._view.close()
+
+
+def gather_records(records: Sequence[Record], files: ValueFiles) -> bytes | None:
+    """Like `pack_records`, but replace each stub with its value, whose checksum is verified.
+
+    Compiled code reads all values of a chunk from their files straight into it. Events are scanned in about
+    the order in which their values were written, so few reads are needed.
+
+    Return None if a value cannot be read, or the compiled module is missing. The caller must then read the
+    values one by one, which identifies a damaged one.
+    """
+    if accelerated.bulk_reader is None:
+        return None
+    try:
+        with files.descriptors() as descriptor_of:
+            packed: bytes = accelerated.bulk_reader.gather(tuple(records), descriptor_of, crc32)
+    except OSError:
+        return None
+    return packed

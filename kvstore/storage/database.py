@@ -33,7 +33,7 @@ from kvstore.mvcc.keys import (
     POSITION,
 )
 from kvstore.mvcc.known_keys import known_keys
-from kvstore.mvcc.lease_table import LeaseTable
+from kvstore.mvcc.leases import LeaseTable
 from kvstore.mvcc.predecessors import Predecessors
 from kvstore.mvcc.range_tombstones import RangeTombstone, unpack_range_tombstone
 from kvstore.mvcc.sessions import Sessions

@@ -7,7 +7,20 @@ are compressed, so their garbage is known only once they have been rewritten.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import zlib
+from typing import Final, NamedTuple
+
+from kvstore.mvcc import stubs
+from kvstore.mvcc.keys import EVENT, FORMAT_WITH_VALUE_FILES, HEADER_BYTES
+from kvstore.mvcc.view import SnapshotView
+from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
+
+RECORD_OVERHEAD_BYTES: Final = 16
+"""What a table adds to a record: lengths, a sequence number, and its part of the index and the filter."""
+
+SAMPLE_INTERVAL: Final = 16
+SAMPLE_BYTES_MAX: Final = 64 * 1024
+"""The beginning of one large record in this many is compressed, to find out what they take in tables."""
 
 
 class Usage(NamedTuple):
@@ -32,3 +45,62 @@ class Usage(NamedTuple):
     def in_use_bytes(self) -> int:
         """The size without known garbage: etcd's `dbSizeInUse`."""
         return max(self.size_bytes - self.garbage_bytes, 0)
+
+
+class Footprint:
+    """Computes the size of a state in one format before it is written, for a restore or a format upgrade.
+
+    Format 2 compresses large values, and format 5 does not. An upgrade rewrites nothing, but a member that
+    later gets a snapshot as records, or is restored, writes all large values to value files. Their size is
+    known exactly. That of the tables depends on how well the other records compress.
+    """
+
+    def __init__(self, state_format: int) -> None:
+        self._has_value_files = state_format >= FORMAT_WITH_VALUE_FILES
+        self.file_bytes = 0
+        self.table_bytes = 0
+        """Before compression."""
+
+    def add(self, record: bytes, value: bytes) -> bool:
+        """Count a whole record. Return whether its value goes to a file."""
+        self.table_bytes += len(record) + len(value) + RECORD_OVERHEAD_BYTES
+        if len(value) < stubs.LARGE_BYTES_MIN or not self._has_value_files:
+            return False
+        stored_bytes = len(value) - stubs.header_offset(record, value)
+        if stored_bytes < stubs.LARGE_BYTES_MIN or not record.startswith(stubs.FAMILIES):
+            return False
+        self.table_bytes += HEADER_BYTES + stubs.POINTER_BYTES - stored_bytes
+        if record.startswith(EVENT):  # a key's latest version shares the copy of its event
+            self.file_bytes += stored_bytes
+        return True
+
+
+class Estimate(NamedTuple):
+    """The space that a state of format 2 takes, now and once it is rewritten in format 5."""
+
+    size_bytes: int
+    upgraded_bytes: int
+    file_bytes: int
+    """The part of `upgraded_bytes` that is in value files."""
+
+
+def estimate_upgrade(view: SnapshotView, size_bytes: int) -> Sliced[Estimate]:
+    """Estimate for a state that has `size_bytes` in use. This errs on the high side, since zlib compresses
+    better than LevelDB."""
+    footprint = Footprint(FORMAT_WITH_VALUE_FILES)
+    large_count = large_bytes = sampled_bytes = compressed_bytes = worked = 0
+    for record, value in view.items(b"", b"\xff"):
+        if footprint.add(record, value):
+            if large_count % SAMPLE_INTERVAL == 0:
+                sample = value[:SAMPLE_BYTES_MAX]
+                sampled_bytes += len(sample)
+                compressed_bytes += len(zlib.compress(sample, 1))
+            large_count += 1
+            large_bytes += len(value)
+        worked += RECORD_COST_BYTES + len(value)
+        if worked >= SLICE_BYTES:
+            worked = 0
+            yield
+    rest_bytes = size_bytes - large_bytes * compressed_bytes // max(sampled_bytes, 1)
+    table_bytes = min(footprint.table_bytes, max(rest_bytes, 0))
+    return Estimate(size_bytes, footprint.file_bytes + table_bytes, footprint.file_bytes)

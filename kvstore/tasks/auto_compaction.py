@@ -15,7 +15,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal
 
 from kvstore.commands import CommandKind
 from kvstore.errors import COMPACTED, ApiError
@@ -38,28 +38,9 @@ class AutoCompaction:
     """Seconds, or revisions. Positive."""
 
 
-class Policy(Protocol):
-    """Decides when to compact, and at which revision. It has no clock of its own."""
-
-    @property
-    def interval_s(self) -> float:
-        """Time between two checks."""
-        ...
-
-    def sample(self, revision: int) -> None:
-        """Record the current revision. `due` is called an interval later."""
-        ...
-
-    def due(self, now_s: float, revision: int) -> int | None:
-        """Return the revision to compact at, or None."""
-        ...
-
-    def compacted(self, now_s: float, revision: int) -> None:
-        """Record that history below `revision` has been compacted."""
-        ...
-
-
 class PeriodicPolicy:
+    """Keeps the history of the last `retention_s` seconds."""
+
     def __init__(self, retention_s: float, now_s: float) -> None:
         self._period_s = min(retention_s, PERIOD_S_MAX)
         self.interval_s = self._period_s / SAMPLES_PER_PERIOD
@@ -81,6 +62,8 @@ class PeriodicPolicy:
 
 
 class RevisionPolicy:
+    """Keeps the last `retention` revisions."""
+
     interval_s = REVISION_INTERVAL_S
 
     def __init__(self, retention: int) -> None:
@@ -118,7 +101,7 @@ class AutoCompactor:
         self._now_s = now_s
         self._sleep = sleep
         self._timeout_s = timeout_s
-        self._policy: Policy = (
+        self._policy = (
             PeriodicPolicy(settings.retention, now_s())
             if settings.mode == "periodic"
             else RevisionPolicy(settings.retention)

@@ -3,7 +3,7 @@
 Every member runs this task, and any may take a step. Each step is idempotent, and none is ever undone.
 
 Format 5 does not compress large values, so a state may grow when a snapshot or a restore rewrites it
-(kvstore.storage.footprint). Quotas and disks differ, so each member judges for itself. The one that proposes
+(kvstore.storage.usage). Quotas and disks differ, so each member judges for itself. The one that proposes
 the format asks the others directly: a published verdict would outlive a restart with other limits (ADR 0040).
 """
 
@@ -23,7 +23,7 @@ from kvstore.server.requests.command_kinds import can_allow, started_members
 from kvstore.server.requests.context import ApiContext
 from kvstore.snapshots import queries
 from kvstore.storage.errors import StateError
-from kvstore.storage.footprint import Estimate
+from kvstore.storage.usage import Estimate
 from kvstore.tasks.space import RECOVERED_SHARE
 from raft import RaftError, Stopping
 

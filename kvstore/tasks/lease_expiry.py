@@ -14,7 +14,7 @@ Locks after an outage
     renewal that was acknowledged, and ignore responses that arrive after the TTL.
 
     A new leader knows a period before its election such that no write sent during it had been acknowledged by
-    the election (`Replica.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given
+    the election (`Node.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given
     up, alive or not. So the leader revokes that lease immediately. It spares those granted in its own term,
     whose clients have only just arrived.
 """

@@ -23,7 +23,7 @@ from kvstore.client import (
     Txn,
 )
 from kvstore.client.errors import is_too_large
-from kvstore.client.probe import probe
+from kvstore.client.permissions import probe
 from kvstore.client.results import AckReport
 from quorumlog_cli.exports.formats import Entry
 from quorumlog_cli.exports.leases import ImportLeases

@@ -27,7 +27,7 @@ from kvstore.client.changes import SCAN_TIMEOUT_S
 from kvstore.client.connection import STATUS
 from kvstore.client.errors import FUTURE_REVISION_TEXT
 from kvstore.client.pager import Pager
-from kvstore.client.readable import readable_ranges
+from kvstore.client.permissions import readable_ranges
 from kvstore.client.source import Source, source_of
 from kvstore.key_ranges import KeyRange
 from kvstore.pb.rpc_pb2 import StatusRequest

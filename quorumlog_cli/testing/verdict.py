@@ -17,8 +17,13 @@ from typing import Final, TypeAlias
 
 from kvstore.checking.describe import operation_text
 from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, kvs_of, update
-from kvstore.checking.revision_checker import Undecided, Violation, check_revisions, missing_revisions
-from kvstore.checking.stale_reads import stale_reads
+from kvstore.checking.revision_checker import (
+    Undecided,
+    Violation,
+    check_revisions,
+    missing_revisions,
+    stale_reads,
+)
 from kvstore.client import Client, ClientError, HistoryCompacted, WatchEvent
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.history.messages import kv_from

@@ -12,7 +12,7 @@ from typing import BinaryIO, Final
 
 from kvstore.snapshots.formats import open_reader
 from kvstore.snapshots.progress import OnProgress, no_progress
-from kvstore.storage.footprint import Footprint
+from kvstore.storage.usage import Footprint
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_server.files.disk_reserve import free_bytes
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
-from kvstore.offline.reading import is_only_voter
 from kvstore.offline.stopped_member import StoppedMember
 from kvstore.pb.ack_pb2 import Recovery
+from kvstore.replica import is_only_voter
 from kvstore.server.services.ack_status import policy_to_back_up, undismissed_recovery
 from quorumlog_server.files.interrupted import interruption
 from quorumlog_server.files.restored_note import read_base, read_recovery

@@ -28,7 +28,6 @@ from contextlib import AsyncExitStack, closing, suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from kvstore.replica import ReplicaMember
 from kvstore.storage.leveldb import directory_bytes, wipe
 from kvstore.storage.slots import all_slots
 from kvstore.store import Store
@@ -41,6 +40,7 @@ from raft import (
     DataDirectory,
     DescribeFailed,
     Inspection,
+    MemberInfo,
     Node,
     bootstrap,
     describe_cluster,
@@ -113,7 +113,7 @@ class OtherVoters:
     """The voters of a stopped member's cluster, besides itself."""
 
     def __init__(
-        self, config: ServeConfig, cluster_id: int, own_id: int, members: Mapping[int, ReplicaMember]
+        self, config: ServeConfig, cluster_id: int, own_id: int, members: Mapping[int, MemberInfo]
     ) -> None:
         self.urls = [
             info.peer_urls for each, info in members.items() if each != own_id and not info.is_learner

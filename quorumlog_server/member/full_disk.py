@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from glob import escape, glob
 from typing import Final
 
-from kvstore.offline.reading import ReadingReplica
+from kvstore.replica import ReadOnlyReplica
 from kvstore.server import ApiContext, ApiSettings
 from kvstore.server.requests.disk_admission import Shortage
 from quorumlog_server.backup.stopped_member import stopped_member
@@ -49,7 +49,7 @@ def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext
     remove_left_over(data_dir)
     with stopped_member(data_dir, _prefix(data_dir), _roomy_place(data_dir), is_served=True) as stopped:
         member = stopped.member
-        context = ApiContext(member.store, ReadingReplica(stopped.found, member.replayed), settings)
+        context = ApiContext(member.store, ReadOnlyReplica(stopped.found, member.replayed), settings)
         context.shortages = {context.replica.node_id: Shortage.NO_START}
         yield context
 

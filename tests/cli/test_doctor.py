@@ -17,7 +17,7 @@ from kvstore.server.requests.disk_admission import Shortage
 from kvstore.server.requests.disk_admission import reason as shortage_reason
 from kvstore.server.services.differences import Differences
 from kvstore.server.services.maintenance import OUTPACED
-from kvstore.storage.footprint import Estimate
+from kvstore.storage.usage import Estimate
 from kvstore.tasks.features import obstacle
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.directory import diagnose as diagnose_directory

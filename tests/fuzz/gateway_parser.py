@@ -19,7 +19,7 @@ with atheris.instrument_imports(include=["kvstore"]):
     from kvstore.pb.pool import POOL
     from kvstore.server.ports import gateway_json
     from kvstore.server.ports.gateway import ROUTES
-    from kvstore.server.ports.gateway_parser import parse
+    from kvstore.server.ports.gateway_json import parse
 
 METHODS = [POOL.FindMethodByName(path[1:].replace("/", ".")) for path in sorted({*ROUTES.values()})]
 TYPES = [message_factory.GetMessageClass(method.input_type) for method in METHODS]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.memory_limit import memory_limit_bytes
 from kvstore.mvcc import known_keys
+from kvstore.mvcc.known_keys import memory_limit_bytes
 
 
 @pytest.mark.parametrize(

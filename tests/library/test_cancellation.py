@@ -9,13 +9,10 @@ from contextlib import suppress
 import anyio
 import pytest
 
-import kvstore.client.cancellation
 import quorumlog.cancellation
 from quorumlog import Coordinator, Tcc, Xa
 from tests.library.fake_coordinator import FakeCoordinator
 from tests.support.coordinator.world import virtually
-
-both_copies = pytest.mark.parametrize("module", [quorumlog.cancellation, kvstore.client.cancellation])
 
 
 @pytest.fixture
@@ -50,9 +47,8 @@ async def test_a_cancelled_block_is_decided(fake, monkeypatch, kind, status: str
     assert fake.transactions["order"]["status"] == status
 
 
-@both_copies
 @virtually
-async def test_a_slow_request_continues_in_the_background(module) -> None:
+async def test_a_slow_request_continues_in_the_background() -> None:
     is_sent = asyncio.Event()
 
     async def request() -> None:
@@ -60,13 +56,12 @@ async def test_a_slow_request_continues_in_the_background(module) -> None:
         is_sent.set()
 
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(module.despite_cancellation(request), 1)
+        await asyncio.wait_for(quorumlog.cancellation.despite_cancellation(request), 1)
     assert not is_sent.is_set()
     await is_sent.wait()
 
 
-@both_copies
-async def test_anyio_does_not_swallow_a_cancellation_of_the_task(module) -> None:
+async def test_anyio_does_not_swallow_a_cancellation_of_the_task() -> None:
     async def request() -> None:
         await asyncio.sleep(0.001)
         leaving.cancel()
@@ -74,7 +69,7 @@ async def test_anyio_does_not_swallow_a_cancellation_of_the_task(module) -> None
     async def leave() -> None:
         with anyio.CancelScope() as scope:
             scope.cancel()
-            await module.despite_cancellation(request)
+            await quorumlog.cancellation.despite_cancellation(request)
 
     leaving = asyncio.create_task(leave())
     with suppress(asyncio.CancelledError):

@@ -24,7 +24,8 @@ from collections.abc import Callable, Sequence
 
 from kvstore.mvcc import predecessors
 from kvstore.slices import run_sliced
-from kvstore.snapshots import checkpoint, record_builder, source
+from kvstore.snapshots import checkpoint, source
+from kvstore.snapshots import sink as sink_module
 from kvstore.storage import collector, deletion_backlog, engine, leveldb, sweeper, value_files
 from kvstore.store import Store, open_or_rebuild
 from raft import SnapshotSink
@@ -59,7 +60,7 @@ def slow_sync(files: value_files.ValueFiles, sync: Callable[..., None] = value_f
 def shrink(run: Run) -> None:
     """Reduce all size limits, so that everything that depends on them happens often."""
     if run.has_small_memtable:
-        leveldb.MEMTABLE_BYTES_MAX = record_builder.MEMTABLE_BYTES_MAX = MEMTABLE_BYTES
+        leveldb.MEMTABLE_BYTES_MAX = sink_module.MEMTABLE_BYTES_MAX = MEMTABLE_BYTES
     else:
         value_files.ValueFiles.sync = slow_sync
     deletion_backlog.BACKLOG_RECORDS_MAX = deletion_backlog.HISTORY_BACKLOG_RECORDS_MAX = 300

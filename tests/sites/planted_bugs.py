@@ -74,7 +74,7 @@ PLANTED_BUGS = {
         _EXPIRY + "Stopwatch.passed_ms", _loses_commit_time, "hide-fail", "delay", "expired late"
     ),
     "renewals wait for the policy": PlantedBug(
-        "kvstore.server.services.renewals.propose_own", _waits, "degrade", "outage", "has lost its lock"
+        "kvstore.server.services.lease.propose_own", _waits, "degrade", "outage", "has lost its lock"
     ),
     "a failed Lock keeps its key": PlantedBug(_LEAVE, _stays, "hide-fail", "outage", "holds its lock"),
     "a failed Lock removes any key": PlantedBug(

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 
 from kvstore.errors import ApiError, Code, Trailers
 from kvstore.pb.pool import POOL
-from kvstore.server.ports import gateway_json, gateway_parser
+from kvstore.server.ports import gateway_json
 from kvstore.server.ports.gate import Gate
 from kvstore.server.ports.http import Handler
 from kvstore.server.requests.calls import AnyMethod, BidiMethod, Method, error_trailers
@@ -209,9 +209,9 @@ class Gateway:
         """Admit a request, and return a generator. Once the first reply is ready, that yields either the
         whole body of the response, or b"" and then its chunks. Both raise ApiError."""
         if len(body) <= PARSED_IN_LOOP_BYTES_MAX:
-            requests = gateway_parser.parse(body, method.request_type)
+            requests = gateway_json.parse(body, method.request_type)
         else:
-            requests = await asyncio.to_thread(gateway_parser.parse, body, method.request_type)
+            requests = await asyncio.to_thread(gateway_json.parse, body, method.request_type)
         if not isinstance(method, BidiMethod):
             if len(requests) > 1:
                 raise ApiError(Code.INVALID_ARGUMENT, "invalid JSON request: it must be a single object")

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,7 +19,6 @@ from kvstore.errors import (
     Trailers,
 )
 from kvstore.server.ports.gate import Calls, Gate, counted_path
-from kvstore.server.ports.grpc_health import health_handlers
 from kvstore.server.requests.calls import (
     APPLIED_KEY,
     BULK_REPLY_BYTES,
@@ -49,6 +48,11 @@ _NEVER_MS: Final = 2**31 - 1
 
 _STATUS = {code.value[0]: code for code in ngrpc.StatusCode}
 _OVERLOADED: Final = TOO_MANY_REQUESTS.message, error_trailers(TOO_MANY_REQUESTS.error())
+
+# Serialized HealthCheckResponses.
+SERVING: Final = b"\x08\x01"
+NOT_SERVING: Final = b"\x08\x02"
+SERVICE_UNKNOWN: Final = b"\x08\x03"
 
 
 @dataclass(frozen=True, slots=True)
@@ -417,3 +421,27 @@ def _unimplemented(path: str) -> Any:
         await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, why_unimplemented(path))
 
     return ngrpc.stream_stream_rpc_method_handler(behaviour)
+
+
+def health_handlers(gate: Gate) -> dict[str, Any]:
+    """Return the handlers of grpc.health.v1 by path. They report on the server as a whole: the service "",
+    whose request is empty."""
+
+    async def check(request: bytes, context: Any) -> bytes:
+        if request:
+            await context.abort(ngrpc.StatusCode.NOT_FOUND, "unknown service")
+        return NOT_SERVING if gate.is_closed else SERVING
+
+    async def watch(request: bytes, context: Any) -> None:
+        """Send the status and each change of it. End when the server stops."""
+        if not gate.is_closed:
+            await context.write(SERVICE_UNKNOWN if request else SERVING)
+        with suppress(ApiError):
+            async with gate.until_closed():
+                await asyncio.Future()
+        await context.write(NOT_SERVING)
+
+    return {
+        "/grpc.health.v1.Health/Check": ngrpc.unary_unary_rpc_method_handler(check),
+        "/grpc.health.v1.Health/Watch": ngrpc.unary_stream_rpc_method_handler(watch),
+    }

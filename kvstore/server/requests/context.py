@@ -31,7 +31,7 @@ from kvstore.errors import (
 from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
-from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_barrier, ack_wait_s, is_slow
+from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s
 from kvstore.results import LeaderAcked, Result, revision_of
 from kvstore.server.requests import alarms, command_kinds
 from kvstore.server.requests.access import Access, OptimisticCall
@@ -233,7 +233,7 @@ class ApiContext:
 
     def hints(self) -> Trailers:
         """Return the trailers that any response may carry."""
-        return SLOW_TRAILERS if is_slow(self.replica) else ()
+        return SLOW_TRAILERS if self.replica.is_slow else ()
 
     def share_for(self, call: Call) -> AnswerShare:
         """Return the object that counts the memory of the answer to a read."""
@@ -286,7 +286,7 @@ class ApiContext:
                 raise
         revision = self.store.revision
         try:
-            await ack_barrier(self.replica, self.write_timeout_s(call))
+            await self.replica.ack_barrier(timeout_s=self.write_timeout_s(call))
         except PolicyUnmet as error:
             raise policy_unmet(error, revision) from error
         except RaftError as error:

@@ -25,7 +25,6 @@ from kvstore.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from kvstore.replica import with_waiters
 from kvstore.results import Result
 from kvstore.server.requests.ack_metadata import ACK_KEY, trailers_of
 from kvstore.server.requests.calls import DirectCall
@@ -65,7 +64,6 @@ class DirectKv:
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._log = with_waiters(context.replica)
         self._open: dict[int, _BarrierGroup] = {}
         """The batches of this iteration of the event loop, by `timeout_bucket`."""
         self._waiting = 0
@@ -177,7 +175,7 @@ class DirectKv:
             batch.set_exception(error)
 
     def _wait_for_log(self, batch: _BarrierGroup) -> None:
-        self._log.read_barrier_for(batch, timeout_s=batch.timeout_s)
+        self._context.replica.read_barrier_for(batch, timeout_s=batch.timeout_s)
 
     def _handle(self, batch: _BarrierGroup, error: Exception | None) -> None:
         """Propose the puts and answer the reads, or fail them with the error of their read barrier."""

@@ -22,7 +22,7 @@ from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import PREFIXES, CommandKind
 from kvstore.mvcc.sessions import in_sessions
-from kvstore.replica import Replica, Waiter, with_waiters
+from kvstore.replica import Replica, Waiter
 from kvstore.results import PlainOutcome, Result, split_result
 from raft import AckedResult, PolicyUnmet
 
@@ -131,7 +131,6 @@ class WriteBatches:
     ) -> None:
         """`max_request_bytes`: the log takes commands of this size, and little more."""
         self._replica = replica
-        self._log = with_waiters(replica)
         self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
         self._max_txn_ops = max_txn_ops
         self._reserved_prefix = reserved_prefix
@@ -176,7 +175,7 @@ class WriteBatches:
         else:
             command = command_of(kind, data, tag, precondition)
         try:
-            self._log.propose_for(waiter, command, timeout_s=timeout_s)
+            self._replica.propose_for(waiter, command, timeout_s=timeout_s)
         except Exception as error:
             if not waiter.done():
                 waiter.set_exception(error)

@@ -10,8 +10,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from kvstore.auth.logins import Logins
-from kvstore.auth.passwords import Passwords, decode_hash, is_empty
+from kvstore.auth.passwords import Logins, Passwords, decode_hash, is_empty
 from kvstore.auth.state import ROOT
 from kvstore.auth.tokens import KEY_BYTES
 from kvstore.commands import CommandKind

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 from kvstore.commands import CommandKind
@@ -35,17 +37,15 @@ from kvstore.pb.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
-from kvstore.replica import ReplicaStatus, leader_reason
 from kvstore.server.requests import alarms
 from kvstore.server.requests.calls import Call, Method
-from kvstore.server.requests.context import ApiContext, logged_if_applied
+from kvstore.server.requests.context import DEADLINE_MARGIN_S, ApiContext, logged_if_applied
 from kvstore.server.requests.disk_admission import reason
 from kvstore.server.requests.version import etcd_version
 from kvstore.server.services import ack_status
-from kvstore.server.services.defragment import defragment
 from kvstore.server.services.differences import differences
 from kvstore.server.services.propagation import wait_propagated
-from raft import NotLeader, RaftError
+from raft import NodeStatus, NotLeader, RaftError
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +56,12 @@ OUTPACED: Final = (
     "cannot catch up: it gets one snapshot after another, because the log that it needs next outgrows "
     "--log-bytes-max first"
 )
+
+DEFRAGMENT_DEADLINE_SHARE: Final = 0.8
+"""The fraction of the caller's deadline that Defragment may use. The rest is a margin for a busy member."""
+DEFRAGMENT_DEADLINE_S: Final = 5.0
+"""The deadline assumed for a caller that sends none, as over HTTP. It is etcdctl's default."""
+DEFRAGMENT_POLL_S: Final = 0.02
 
 
 class MaintenanceService:
@@ -93,7 +99,7 @@ class MaintenanceService:
             isLearner=context.replica.is_learner,
             dbSizeQuota=context.settings.quota_backend_bytes,
             release=context.settings.release,
-            leaderReason=leader_reason(status),
+            leaderReason=status.leader_reason.explanation,
             storageFormat=context.store.format,
         )
         if context.store.format != FORMAT_WITH_VALUE_FILES:
@@ -166,8 +172,26 @@ class MaintenanceService:
         return self._context.with_header(response, revision)
 
     async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
-        self._context.admit(call)
-        await defragment(self._context, call)
+        """Start garbage collection, and wait for it as long as the caller's deadline allows.
+
+        The member keeps serving, and the collection continues in the background. So a timeout is no error:
+        a routine `etcdctl defrag` must not fail because the store is large.
+
+        etcd's procedure for a full store is to compact, defragment, disarm the alarm, and write again. Here
+        `NOSPACE` clears once every member has measured free space (kvstore.tasks.space), so this waits for
+        that too.
+        """
+        context = self._context
+        context.admit(call)
+        context.store.reclaim_soon()
+        left_s = call.time_left_s()
+        left_s = DEFRAGMENT_DEADLINE_S if left_s is None else left_s
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(left_s * DEFRAGMENT_DEADLINE_SHARE, left_s - DEADLINE_MARGIN_S)):
+                await _wait_while(lambda: context.store.is_reclaiming)
+                # The alarm may never clear if there was nothing to free, so this wait has its own limit.
+                async with asyncio.timeout(context.settings.request_timeout_s):
+                    await _wait_while(lambda: _refuses_writes(context))
         return DefragmentResponse()
 
     async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:
@@ -200,7 +224,7 @@ def _alarm_errors(context: ApiContext) -> Iterator[str]:
         yield f"{member}alarm:{AlarmType.Name(alarm.type)} "
 
 
-def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:
+def _delays(status: NodeStatus, names: Mapping[int, str]) -> Iterator[str]:
     """Yield what makes writes slow: this member's disk, and at the leader the other members.
 
     A slow member whose own disk is fast has a slow network to the leader, or too much to do.
@@ -215,7 +239,7 @@ def _delays(status: ReplicaStatus, names: Mapping[int, str]) -> Iterator[str]:
         yield f"{names.get(member) or f'{member:x}'}: {OUTPACED}"
 
 
-def _status_errors(status: ReplicaStatus) -> list[str]:
+def _status_errors(status: NodeStatus) -> list[str]:
     """Return what is wrong with a member, for its status. etcd reports its own errors in the same place:
     clients show these lines, and none considers a member dead because of one."""
     found = [] if status.leader else [NO_LEADER.message]
@@ -226,3 +250,15 @@ def _status_errors(status: ReplicaStatus) -> list[str]:
     if status.missing:
         found.append(MISSING + ", ".join(status.missing))
     return found
+
+
+async def _wait_while(condition: Callable[[], bool]) -> None:
+    while condition():  # noqa: ASYNC110 - it depends on several tasks, and on other members
+        await asyncio.sleep(DEFRAGMENT_POLL_S)
+
+
+def _refuses_writes(context: ApiContext) -> bool:
+    """Whether this member refuses writes for lack of space, or still makes the others refuse them."""
+    published = {} if context.store.is_lost else context.store.published_members()
+    own = published.get(context.replica.node_id)
+    return bool(context.shortages or (own is not None and own.shortage))

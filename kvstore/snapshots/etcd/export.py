@@ -25,7 +25,7 @@ from kvstore.pb import lease_pb2
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.snapshots.backup import SnapshotReader, SnapshotUnusable
 from kvstore.snapshots.etcd import schema, users
-from kvstore.snapshots.etcd.bolt_writer import BoltWriter
+from kvstore.snapshots.etcd.bolt import BoltWriter
 from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.snapshots.record_checks import RecordChecks
 from kvstore.storage.database import FIRST_REVISION

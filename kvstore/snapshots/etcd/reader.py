@@ -32,7 +32,7 @@ from kvstore.snapshots.backup import (
     SnapshotUnusable,
 )
 from kvstore.snapshots.etcd import schema, users
-from kvstore.snapshots.etcd.bolt_reader import BoltReader, Entry
+from kvstore.snapshots.etcd.bolt import BoltReader, Entry
 from kvstore.snapshots.etcd.history import Change, History
 from kvstore.snapshots.progress import OnProgress
 from kvstore.storage.database import FIRST_REVISION

@@ -31,7 +31,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from kvstore.snapshots.backup import SnapshotDamaged, SnapshotVersionUnknown
-from kvstore.snapshots.etcd.bolt_reader import Entry
+from kvstore.snapshots.etcd.bolt import Entry
 from kvstore.snapshots.progress import OnProgress
 
 NEWEST_MINOR: Final = 7

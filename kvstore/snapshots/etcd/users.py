@@ -20,7 +20,7 @@ from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.auth_state_pb2 import AuthState, Role, User
 from kvstore.snapshots.backup import SnapshotDamaged, SnapshotUnusable
 from kvstore.snapshots.etcd import schema
-from kvstore.snapshots.etcd.bolt_reader import Entry
+from kvstore.snapshots.etcd.bolt import Entry
 from kvstore.snapshots.progress import OnProgress
 
 Warn: TypeAlias = Callable[[str], None]

@@ -2,7 +2,6 @@
 
 asyncio can cancel a task while it leaves the block. anyio, and so FastAPI, cancels every later `await` too.
 
-The store's client has the same module, since neither package imports the other.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import asyncio
 import grpc
 import pytest
 
-from kvstore.auth import logins, passwords
+from kvstore.auth import passwords
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError
 from kvstore.pb import rpc_pb2 as pb
 from tests.kvstore.gateway import post
@@ -33,8 +33,8 @@ class SlowPasswords:
         return password.encode() == password_hash
 
 
-def slow_logins() -> tuple[logins.Logins, SlowPasswords]:
-    queue = logins.Logins()
+def slow_logins() -> tuple[passwords.Logins, SlowPasswords]:
+    queue = passwords.Logins()
     queue._passwords = SlowPasswords()
     return queue, queue._passwords
 
@@ -90,7 +90,7 @@ def test_the_cache_does_not_speed_up_guessing(is_full: bool) -> None:
 @virtually
 async def test_the_queues_and_the_cache_have_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit in ("NAMES_MAX", "PASSWORDS_PER_NAME_MAX", "CACHED_MAX"):
-        monkeypatch.setattr(logins, limit, 2)
+        monkeypatch.setattr(passwords, limit, 2)
     queue, _ = slow_logins()
     attempts = [("ada", "1"), ("ada", "2"), ("ada", "1"), ("bob", "1"), ("eve", "1")]
     results = await asyncio.gather(*(queue.verify(*each, b"1") for each in attempts), return_exceptions=True)
@@ -106,7 +106,7 @@ def log_in(server: Server, name: str, password: str, *metadata: tuple[str, str])
 
 def test_a_busy_member_refuses_in_a_way_that_the_go_client_retries(server: Server, monkeypatch) -> None:
     monkeypatch.setattr(passwords, "WAITING_MAX", 0)
-    monkeypatch.setattr(logins, "BUSY_TURN_S", 0)
+    monkeypatch.setattr(passwords, "BUSY_TURN_S", 0)
     refusal = log_in(server, "ada", PASSWORD)
     assert refusal[:2] == (grpc.StatusCode.UNAVAILABLE, "etcdserver: too many requests; retry the login")
 

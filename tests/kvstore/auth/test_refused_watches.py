@@ -10,7 +10,7 @@ import pytest
 from kvstore.client import AuthenticationFailed, Client
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_state_pb2 import AuthCommand
-from kvstore.server.services import refused_watches
+from kvstore.server.services import guards
 from tests.kvstore.gateway import post
 from tests.kvstore.watching import WatchClient
 from tests.support.kvstore.auth import PASSWORD, Server, new_password
@@ -58,7 +58,7 @@ def test_a_stream_is_served_once_authentication_is_disabled(server: Server) -> N
 
 def test_a_half_closed_stream_stays_open_until_there_are_too_many(server: Server, monkeypatch) -> None:
     """jetcd takes the end of the stream that it has left for the end of its watch."""
-    monkeypatch.setattr(refused_watches, "IDLE_STREAMS_MAX", 2)
+    monkeypatch.setattr(guards, "IDLE_STREAMS_MAX", 2)
     with stream(server) as oldest:
         oldest.create(b"k")
         oldest.half_close()

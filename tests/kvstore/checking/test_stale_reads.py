@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.checking.history import Kv, Operation, Put, PutResult, Range, RangeResult
-from kvstore.checking.stale_reads import stale_reads
+from kvstore.checking.revision_checker import stale_reads
 
 OLD = Kv(b"a", b"1", 2, 2, 1, 0)
 

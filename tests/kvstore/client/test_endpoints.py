@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client.endpoints import ENDPOINTS_MAX, check_endpoints, parse_endpoint, parse_endpoints
+from kvstore.client.endpoints import ENDPOINTS_MAX, check_endpoints, parse_endpoint
+from quorumlog._text.words import split_list
 
 
 @pytest.mark.parametrize(
@@ -56,9 +57,9 @@ def test_endpoints_without_a_scheme_use_tls_if_requested() -> None:
 
 
 def test_lists() -> None:
-    assert parse_endpoints("a:1, b:2,,a:1,") == ("a:1", "b:2")
+    assert check_endpoints(split_list("a:1, b:2,,a:1,")) == ("a:1", "b:2")
     with pytest.raises(ValueError, match="no endpoint"):
-        parse_endpoints(" , ")
+        check_endpoints(split_list(" , "))
     with pytest.raises(ValueError, match="at most"):
         check_endpoints(f"host{number}:1" for number in range(ENDPOINTS_MAX + 1))
 

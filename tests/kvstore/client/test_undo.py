@@ -23,7 +23,7 @@ from kvstore.client import (
     Unavailable,
     UndoConflict,
     UndoIncomplete,
-    changed_keys,
+    changes,
     prefix_range,
 )
 from kvstore.key_ranges import RESERVED_PREFIX
@@ -75,7 +75,7 @@ def test_any_write_and_its_undo_leave_the_same_keys_and_values(
     history_endpoint: str, key: str, is_narrowed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not is_narrowed:
-        monkeypatch.setattr(changed_keys, "NARROWING_S_MAX", 0)
+        monkeypatch.setattr(changes, "NARROWING_S_MAX", 0)
     prefix = key.encode()
 
     def state() -> list[tuple]:
@@ -152,8 +152,8 @@ async def test_it_is_atomic_if_it_fits(client: Client, key: str, count: int, siz
 async def test_a_revision_that_is_too_large_for_a_watch(
     client: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changed_keys, "NARROWING_BYTES_MAX", 200)
-    monkeypatch.setattr(changed_keys, "NARROWING_S_MAX", 60)
+    monkeypatch.setattr(changes, "NARROWING_BYTES_MAX", 200)
+    monkeypatch.setattr(changes, "NARROWING_S_MAX", 60)
     assert (await client.undo(await filled_and_deleted(client, key, 20))).restored.count == 20
 
 
@@ -380,9 +380,7 @@ async def test_scattered_changes_are_read_in_runs(client: Client, key: str) -> N
         puts = (Put(f"{key}{number:03}") for number in range(0, 100, step))
         return (await client.txn(Txn().then(*puts))).header.revision
 
-    runs = changed_keys.changed_keys(
-        client._past(None), prefix_range(key), await put_every(1), await put_every(2)
-    )
+    runs = changes.changed_keys(client._past(None), prefix_range(key), await put_every(1), await put_every(2))
     assert [len(run) async for run in runs] == [50]
 
 

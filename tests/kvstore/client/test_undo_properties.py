@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.client import Client, Delete, Put, Txn, UndoConflict, UndoIncomplete, changed_keys, undo
+from kvstore.client import Client, Delete, Put, Txn, UndoConflict, UndoIncomplete, changes, undo
 
 LEASES = st.sampled_from([1, 2])
 CONTENTS = st.tuples(st.sampled_from([b"", b"x"]), st.just(0) | LEASES)
@@ -27,7 +27,7 @@ MOVE = [{"a": LEASED}, {"a": None, "b": PLAIN}]
 @pytest.fixture(autouse=True)
 def without_watches(monkeypatch: pytest.MonkeyPatch) -> None:
     """They only narrow the search, and take most of the time."""
-    monkeypatch.setattr(changed_keys, "NARROWING_S_MAX", 0)
+    monkeypatch.setattr(changes, "NARROWING_S_MAX", 0)
 
 
 class World:

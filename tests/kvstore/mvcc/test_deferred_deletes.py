@@ -59,6 +59,7 @@ from tests.support.kvstore.helpers import (
     sweep_all,
     until,
     until_swept,
+    written_revision,
 )
 from tests.support.kvstore.replicas import LocalServer
 from tests.support.kvstore.rpc import Client
@@ -147,7 +148,7 @@ async def test_applying_it_costs_the_same_whatever_its_size(store: Store, keys: 
     assert reads.count == deletes.LARGE_DELETE_KEYS + 1
     assert pauses <= 2
     assert tombstones(store, revision + 1) == 0 and stored_keys(store) == keys
-    assert store.written_revision == revision
+    assert written_revision(store) == revision
     assert (await ask(store, count_of())).count == 0
     assert (await ask(store, count_of(revision=revision))).count == keys
     assert store.get_nowait(b"k000003") is None
@@ -159,7 +160,7 @@ def test_the_slices_that_follow_are_bounded(store: Store) -> None:
     fill(store, DELETE_ALL, PutRequest(key=b"other"))
     store._db = batches = Batches(store._db)
     slices = 0
-    while store.written_revision < store.revision:
+    while written_revision(store) < store.revision:
         assert store.sweep_slice().removed == []
         slices += 1
         assert tombstones(store, store.revision - 1) == min(slices * deletes.SLICE_KEYS_MAX, KEYS)
@@ -307,12 +308,12 @@ async def test_the_progress_of_the_background_work_is_invisible(store: Store, tm
 
     hashes = await shown(other)
     slices = 0
-    while store.written_revision < store.revision:
+    while written_revision(store) < store.revision:
         assert [await ask(store, request) for request in reads] == expected
         assert await shown(store) == hashes
         store.sweep_slice()
         slices += 1
-    assert slices > 15 and other.written_revision < 2700
+    assert slices > 15 and written_revision(other) < 2700
     sweep_all(store)
     assert [await ask(store, request) for request in reads] == expected
     assert (await shown(store))[:2] == hashes[:2]
@@ -431,7 +432,7 @@ async def test_compaction_waits_for_it(store: Store) -> None:
     assert tombstones(store, revision + 1) == 0
     store.start()
     await until_swept(store)
-    assert store.written_revision == store.revision and not store._range_tombstones
+    assert written_revision(store) == store.revision and not store._range_tombstones
     assert [key_of_event(event) for _, event in store._db.iterator(start=EVENT, stop=EVENT_END)] == [
         b"k000005"
     ]
@@ -539,7 +540,7 @@ async def test_the_background_work_does_it_by_itself(store: Store) -> None:
     revision = store.revision
     assert tombstones(store, revision) == 0
     assert await deleted(store, result) == 3000
-    await until(lambda: store.written_revision == revision)
+    await until(lambda: written_revision(store) == revision)
     assert tombstones(store, revision) == 3000
     await until(lambda: not store._range_tombstones)
     assert stored_keys(store) == 0 and not list(store._db.iterator(prefix=META_RANGE_TOMBSTONE))
@@ -562,7 +563,7 @@ async def test_tombstones_are_flushed_before_they_fill_the_memory(
     filled(store, 4000)
     fill(store, DELETE_ALL)
     store.start()
-    await until(lambda: store.written_revision == store.revision)
+    await until(lambda: written_revision(store) == store.revision)
     assert len(written_at_syncs) >= 4000 * 60 // 50_000
     await until(lambda: not store._range_tombstones)
 
@@ -596,7 +597,7 @@ async def test_later_commands_do_not_wait_for_the_tombstones(tmp_path: Path) -> 
         assert await read() == 1
         assert revision == result.revision + 1
         assert tombstones(store, result.revision) < KEYS / 2
-        assert store.written_revision < result.revision
+        assert written_revision(store) < result.revision
         counted = await deleted(store, result)
         assert counted == KEYS
         await cluster.applied_everywhere()

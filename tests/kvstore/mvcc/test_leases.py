@@ -19,8 +19,7 @@ from kvstore.errors import (
 from kvstore.mvcc import deletes
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS, SLICE_KEYS_MAX
 from kvstore.mvcc.keys import META_LEASE_CLOCK, META_LEASED, META_NUMBER, lease_meta
-from kvstore.mvcc.lease_table import STALE_ENTRIES_MAX, LeaseTable
-from kvstore.mvcc.leases import ADVANCE_MS_MAX, TTL_S_MAX, Lease
+from kvstore.mvcc.leases import ADVANCE_MS_MAX, STALE_ENTRIES_MAX, TTL_S_MAX, Lease, LeaseTable
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.results import Renewed
@@ -35,6 +34,7 @@ from tests.support.kvstore.helpers import (
     filled,
     stored_keys,
     sweep_all,
+    written_revision,
 )
 
 
@@ -262,7 +262,7 @@ def test_the_end_of_the_next_lease_waits_for_space_while_the_keys_of_the_last_on
     monkeypatch.setattr(deletes, "SLICE_KEYS_MAX", 1)
     lease = [grant(7), *(PutRequest(key=key, lease=7) for key in (b"a", b"b", b"c")), LeaseCommand(revoke=7)]
     fill(store, *lease)
-    while store.written_revision < store.revision:
+    while written_revision(store) < store.revision:
         store.sweep_slice()
     fill(store, *lease, PutRequest(key=b"a"))
     store.note_space(is_short=True)

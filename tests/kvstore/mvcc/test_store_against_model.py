@@ -48,7 +48,7 @@ from tests.kvstore import strategies
 from tests.kvstore.model import Model, assert_same
 from tests.kvstore.transfer import data_records, install, records
 from tests.support.kvstore.files import copy_state
-from tests.support.kvstore.helpers import ask, outcome
+from tests.support.kvstore.helpers import ask, outcome, written_revision
 from tests.support.kvstore.replicas import command_of
 from tests.support.kvstore.value_files import collect, with_value_files
 
@@ -229,7 +229,7 @@ class StoreMachine(RuleBasedStateMachine):
         """A backup contains the tombstones that are not written yet, as they will be written. Compacted
         history may disappear meanwhile."""
         before = self.backup_since_compaction()
-        while self.store.written_revision < self.store.revision:
+        while written_revision(self.store) < self.store.revision:
             self.store.sweep_slice()
             assert self.backup_since_compaction() == before
 

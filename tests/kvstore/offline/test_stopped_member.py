@@ -12,9 +12,9 @@ import pytest
 
 from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import ApiError
-from kvstore.offline.reading import ReadingReplica
 from kvstore.offline.stopped_member import StoppedMember
 from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.replica import ReadOnlyReplica
 from kvstore.snapshots.restore import restore_state
 from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
@@ -87,7 +87,7 @@ async def test_the_only_voter_serves_reads_and_refuses_writes(
     directory: DataDirectory, tmp_path: Path
 ) -> None:
     with closing(stopped(directory, tmp_path / "work")) as member:
-        replica = ReadingReplica(inspect_directory(directory.path, disk=directory.disk), member.replayed)
+        replica = ReadOnlyReplica(inspect_directory(directory.path, disk=directory.disk), member.replayed)
         await replica.read_barrier(timeout_s=1)
         assert replica.status().leader == replica.leader == replica.node_id == 0xA1
         with pytest.raises(ApiError, match="the disk of this member is full"):
@@ -104,7 +104,7 @@ async def test_one_of_several_voters_shows_what_is_committed_and_no_linearizable
         work = str(tmp_path / "work")
         with closing(StoppedMember(found, b"", work, is_only_committed=True, link=os.symlink)) as member:
             assert member.store.revision == COMMITTED + 1
-            replica = ReadingReplica(found, member.replayed)
+            replica = ReadOnlyReplica(found, member.replayed)
             assert not replica.leader and set(replica.members) == {0xA1, 0xA2}
             with pytest.raises(ApiError, match="the disk of this member is full"):
                 await replica.read_barrier(timeout_s=1)

@@ -10,8 +10,8 @@ import pytest
 from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest
 from kvstore.server import ApiContext
 from kvstore.server.requests.disk_admission import Shortage
-from kvstore.server.services import defragment as module
-from kvstore.server.services.defragment import defragment
+from kvstore.server.services import maintenance
+from kvstore.server.services.maintenance import defragment
 from kvstore.server.services.published import change_published
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
@@ -56,7 +56,7 @@ async def test_the_space_is_free_when_it_answers(context: ApiContext, size_bytes
 async def test_it_succeeds_before_work_that_takes_too_long_which_goes_on(
     context, monkeypatch, left_s
 ) -> None:
-    monkeypatch.setattr(module, "DEFAULT_DEADLINE_S", 0.2)
+    monkeypatch.setattr(maintenance, "DEFRAGMENT_DEADLINE_S", 0.2)
     store = context.store
     store._sweeper._is_suspended = True
     before = compact_garbage(store)
@@ -77,7 +77,7 @@ async def test_it_waits_for_the_end_of_a_shortage(context: ApiContext, monkeypat
             context.shortages = {5: shortage} if shortage else {}
 
     monkeypatch.setattr(type(context.settings), "request_timeout_s", 600.0)
-    monkeypatch.setattr(module, "POLL_S", 0)
+    monkeypatch.setattr(maintenance, "DEFRAGMENT_POLL_S", 0)
     await publish_member(context, "n1", ())
     await set_shortage(Shortage.QUOTA)
     waiting = asyncio.create_task(defragment(context, TimedCall(600)))

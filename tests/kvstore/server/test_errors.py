@@ -1,4 +1,5 @@
-"""Codes and texts that clients compare: all of etcd's table, and how errors of the log are reported."""
+"""Codes and texts that clients compare: those of etcd's table that we send, and how errors of the log are
+reported."""
 
 from __future__ import annotations
 
@@ -12,29 +13,24 @@ from raft.core.errors import Transferring
 # The table of etcd 3.5 by code, as clients have it.
 TABLE = {
     Code.INVALID_ARGUMENT: """key is not provided|key not found|value is provided|lease is provided
-        |too many operations in txn request|duplicate key given in txn request|invalid client api version
+        |too many operations in txn request|duplicate key given in txn request
         |invalid sort option|given member URLs are invalid|request is too large|user name is empty
         |role name is empty|authentication failed, invalid user ID or password|permission not given
-        |invalid auth management|revision of auth store is old|wrong downgrade target version format
-        |invalid downgrade target version""",
+        |invalid auth management|revision of auth store is old""",
     Code.NOT_FOUND: "requested lease not found|member not found",
     Code.PERMISSION_DENIED: "permission denied",
     Code.RESOURCE_EXHAUSTED: "mvcc: database space exceeded|too many requests",
     Code.FAILED_PRECONDITION: """lease already exists|member ID already exist|Peer URLs already exists
         |re-configuration failed due to not enough started members|can only promote a learner member
         |can only promote a learner member which is in sync with leader|too many learner members in cluster
-        |cluster ID mismatch|root user does not exist|root user does not have root role
+        |root user does not exist|root user does not have root role
         |user name already exists|user name not found|role name already exists|role name not found
         |role is not granted to the user|permission is not granted to the role
-        |authentication is not enabled|not leader|bad leader transferee
-        |cluster has a downgrade job in progress|no inflight downgrade job""",
+        |authentication is not enabled|not leader|bad leader transferee""",
     Code.OUT_OF_RANGE: """mvcc: required revision has been compacted
         |mvcc: required revision is a future revision|too large lease TTL""",
-    Code.UNAVAILABLE: """no leader|leader changed|server stopped|request timed out
-        |request timed out, possibly due to previous leader failure
-        |request timed out, possibly due to connection lost
-        |request timed out, waiting for the applied index took too long|unhealthy cluster
-        |not capable|rpc not supported for learner|cluster version not found during downgrade""",
+    Code.UNAVAILABLE: """no leader|server stopped|request timed out|unhealthy cluster
+        |rpc not supported for learner""",
     Code.DATA_LOSS: "corrupt cluster",
     Code.UNAUTHENTICATED: "invalid auth token",
 }

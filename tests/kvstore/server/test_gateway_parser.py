@@ -20,7 +20,7 @@ from kvstore.pb.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
-from kvstore.server.ports.gateway_parser import ITEMS_MAX, parse
+from kvstore.server.ports.gateway_json import ITEMS_MAX, parse
 
 NESTED = TxnRequest(
     compare=[Compare(key=b"\xfb\xff", result=Compare.LESS, target=Compare.MOD, mod_revision=0)],

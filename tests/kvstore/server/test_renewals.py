@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.results import Renewed
-from kvstore.server.services.renewals import FEW_RENEWALS, Renewals
+from kvstore.server.services.lease import FEW_RENEWALS, Renewals
 from kvstore.store import Store
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalReplica
@@ -19,7 +19,7 @@ from tests.support.kvstore.replicas import LocalReplica
 async def test_a_lost_command_delays_only_its_own_renewals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.server.services.renewals.FEW_RENEWALS", 0)
+    monkeypatch.setattr("kvstore.server.services.lease.FEW_RENEWALS", 0)
     store = Store(str(tmp_path))
     fill(store, *(LeaseCommand(grant=LeaseGrant(id=lease_id, ttl_s=9)) for lease_id in (1, 2, 3)))
     replica = LocalReplica(store)
@@ -72,7 +72,7 @@ async def test_only_a_batch_of_many_may_wait_for_other_members(monkeypatch) -> N
         patience_s.append(options["patience_s"])
         return Renewed(1, (10,) * len(command.renew.ids))
 
-    monkeypatch.setattr("kvstore.server.services.renewals.propose_own", propose_own)
+    monkeypatch.setattr("kvstore.server.services.lease.propose_own", propose_own)
     batches = Renewals(None, lambda: 1.0)
     for count in FEW_RENEWALS, FEW_RENEWALS, FEW_RENEWALS + 1:
         await asyncio.gather(*map(batches.begin, range(count)))
@@ -88,7 +88,7 @@ def results(monkeypatch):
         futures.append(asyncio.get_running_loop().create_future())
         return await futures[-1]
 
-    monkeypatch.setattr("kvstore.server.services.renewals.propose_own", propose_own)
+    monkeypatch.setattr("kvstore.server.services.lease.propose_own", propose_own)
     return futures
 
 
@@ -101,13 +101,13 @@ async def test_a_renewal_waits_for_no_other_while_few_are_in_flight(results) -> 
 
 
 async def test_the_late_end_of_an_overdue_command_starts_no_further_one(monkeypatch, results) -> None:
-    monkeypatch.setattr("kvstore.server.services.renewals.FEW_RENEWALS", 0)
-    monkeypatch.setattr("kvstore.server.services.renewals.BATCH_WAIT_S_MAX", 0.001)
+    monkeypatch.setattr("kvstore.server.services.lease.FEW_RENEWALS", 0)
+    monkeypatch.setattr("kvstore.server.services.lease.BATCH_WAIT_S_MAX", 0.001)
     renewals = Renewals(None, lambda: 1.0)
     overdue = renewals.begin(1)
     await asyncio.sleep(0)
     assert len(results) == 1, "a lone renewal is proposed in the next iteration"
-    monkeypatch.setattr("kvstore.server.services.renewals.BATCH_WAIT_S_MAX", 3600)
+    monkeypatch.setattr("kvstore.server.services.lease.BATCH_WAIT_S_MAX", 3600)
     renewals.begin(2)
     await until(lambda: len(results) == 2)
     queued = renewals.begin(3)

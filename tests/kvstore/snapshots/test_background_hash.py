@@ -4,7 +4,7 @@ import hashlib
 import random
 import threading
 
-from kvstore.snapshots.background_hash import JOB_BYTES, BackgroundHash
+from kvstore.snapshots.contents import JOB_BYTES, BackgroundHash
 
 
 async def test_the_hash_is_that_of_the_whole_stream_and_the_loop_computes_only_its_end(monkeypatch):

@@ -14,7 +14,7 @@ import pytest
 from kvstore.pb.command_pb2 import FormatCommand
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.slices import run_at_once
-from kvstore.snapshots import checkpoint, checkpoint_builder
+from kvstore.snapshots import checkpoint
 from kvstore.snapshots.checkpoint import CHUNK_HEADER, MARKER, CheckpointSource
 from kvstore.storage import leveldb
 from kvstore.storage.errors import StateFailed
@@ -217,8 +217,8 @@ def test_a_transfer_can_continue_after_any_chunk(sender):
 
 def test_files_are_private_and_synced_as_they_arrive(sender, other, monkeypatch):
     synced = []
-    monkeypatch.setattr(checkpoint_builder, "WRITEBACK_BYTES", 12_000)
-    monkeypatch.setattr(checkpoint_builder, "sync_file", lambda fd, **_: synced.append(os.fstat(fd).st_size))
+    monkeypatch.setattr(checkpoint, "WRITEBACK_BYTES", 12_000)
+    monkeypatch.setattr(checkpoint, "sync_file", lambda fd, **_: synced.append(os.fstat(fd).st_size))
     chunks = taken(sender)
     sink = written(other, chunks)
     sizes = [*map(len, files_of(chunks).values())]

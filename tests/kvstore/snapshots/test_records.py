@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from kvstore.mvcc.keys import EVENT, LATEST, META, pack_event_head, pack_header
 from kvstore.mvcc.stubs import POINTER, make_stub, pointer_of
-from kvstore.snapshots.gather import gather_records
 from kvstore.snapshots.records import pack_records, unpack_records
+from kvstore.snapshots.source import gather_records
 from kvstore.storage import value_files
 from kvstore.storage.value_files import ValueFiles
 

@@ -206,7 +206,7 @@ async def test_the_same_is_sent_without_the_compiled_module(upgraded, monkeypatc
 
 async def test_each_value_is_read_once(upgraded: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     checksum = Mock(wraps=zlib.crc32)  # each read is verified
-    monkeypatch.setattr("kvstore.snapshots.gather.crc32", lambda value: checksum(bytes(value)))
+    monkeypatch.setattr("kvstore.snapshots.source.crc32", lambda value: checksum(bytes(value)))
     monkeypatch.setattr("kvstore.storage.value_files.crc32", checksum)
     upgraded._db.files._reader = reader = Mock(wraps=upgraded._db.files._reader)
     await backup(upgraded)

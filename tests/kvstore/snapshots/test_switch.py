@@ -287,7 +287,7 @@ async def test_a_sink_says_where_its_state_is_and_gives_a_long_check_up(
     sink.finish()
     assert sink.index == other.applied_index > 0
     sink.discard()
-    monkeypatch.setattr("kvstore.snapshots.record_builder._COUNTED_AT_ONCE", 1)
+    monkeypatch.setattr("kvstore.snapshots.sink._COUNTED_AT_ONCE", 1)
     sink = written(store, taken(other))
     assert isinstance(sink, StateSink)
     sink.give_up()
@@ -381,7 +381,7 @@ async def test_a_store_that_is_closed_in_the_middle(tmp_path: Path, other: Store
 async def test_a_store_that_is_closed_while_the_sink_works(
     tmp_path: Path, other: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.snapshots.record_builder._COUNTED_AT_ONCE", 10)
+    monkeypatch.setattr("kvstore.snapshots.sink._COUNTED_AT_ONCE", 10)
     store = Store(str(tmp_path / "closing"))
     filled(other, 2000)
     sink = written(store, taken(other))

@@ -58,6 +58,7 @@ from tests.support.kvstore.helpers import (
     fill,
     filled,
     write_history,
+    written_revision,
 )
 
 
@@ -112,7 +113,7 @@ async def test_the_receiver_removes_deleted_records(store: Store, other: Store, 
         store.sweep_slice()
     install(other, store)
     assert other._range_tombstones == store._range_tombstones != []
-    assert other.written_revision == store.written_revision
+    assert written_revision(other) == written_revision(store)
     assert other.get_nowait(b"k000006") is None and other.get_nowait(b"k000007") is not None
     assert await seen(other) == await seen(store)
     while other._range_tombstones:

@@ -45,6 +45,7 @@ from tests.support.kvstore.helpers import (
     fill,
     sweep_all,
     until,
+    written_revision,
 )
 from tests.support.kvstore.value_files import collect, value_bytes, value_files, with_value_files
 
@@ -451,7 +452,7 @@ async def test_a_deleted_record_keeps_its_value_until_it_is_removed(store, monke
     monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 2)
     monkeypatch.setattr(collector, "SMALL_FILES_MAX", 0)
     fill(store, DELETE_ALL, compact_request(12))
-    while store.written_revision < store.revision:
+    while written_revision(store) < store.revision:
         store.sweep_slice()
     before = data_records(store)
     assert {record[:1] for record in before} == {LATEST}

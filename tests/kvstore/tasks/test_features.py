@@ -19,7 +19,7 @@ from kvstore.server import ApiContext
 from kvstore.server.services.backups import BackupService
 from kvstore.server.services.maintenance import MaintenanceService
 from kvstore.snapshots import queries
-from kvstore.storage.footprint import Estimate
+from kvstore.storage.usage import Estimate
 from kvstore.store import Store
 from kvstore.tasks import features
 from kvstore.tasks.features import KINDS, Features, obstacle

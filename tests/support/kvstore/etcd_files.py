@@ -11,7 +11,7 @@ from kvstore.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.lease_pb2 import Lease
 from kvstore.snapshots.backup import SnapshotSummary
-from kvstore.snapshots.etcd.bolt_writer import BoltWriter
+from kvstore.snapshots.etcd.bolt import BoltWriter
 from kvstore.snapshots.formats import open_reader
 from kvstore.snapshots.record_checks import RecordChecks
 

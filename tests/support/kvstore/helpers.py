@@ -130,7 +130,7 @@ def stored_keys(store: Store) -> int:
 
 def write_deferred(store: Store) -> None:
     """Write all key tombstones of deferred deletes."""
-    while store.written_revision < store.revision:
+    while written_revision(store) < store.revision:
         assert not store.sweep_slice().removed
 
 
@@ -186,3 +186,9 @@ def state_with_one_put(directory: Path) -> str:
     store.apply([put(1)], 1)
     store.close()
     return path
+
+
+def written_revision(store: Store) -> int:
+    """Return the revision up to which all events are written. Those of deferred deletes follow later."""
+    unwritten = (each.revision - 1 for each in store._range_tombstones if each.is_unwritten)
+    return next(unwritten, store.revision)

@@ -14,6 +14,7 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.pb.command_pb2 import FormatCommand, LeaseCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import AlarmRequest, CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
+from kvstore.replica import Waiter
 from kvstore.server import ApiContext, ApiSettings, build_methods
 from kvstore.server.ports.client_port import ClientPort
 from kvstore.server.ports.grpc_server import GrpcServerSettings
@@ -37,6 +38,7 @@ from raft import (
 )
 from raft.core.acks.policy import AckView
 from raft.core.types import Membership
+from raft.internal import LeaderReason
 from raft.semisync.stats import AckCounters, AckStats
 
 KINDS = {
@@ -50,6 +52,8 @@ KINDS = {
     AuthCommand: CommandKind.AUTH,
     AlarmRequest: CommandKind.ALARM,
 }
+
+WITHDRAW_POLL_S = 0.05
 
 GENERAL_PATH = (("x-acknowledged", "no"),)
 """Metadata that has no meaning, but keeps a request off the fast path because it begins like ack options."""
@@ -75,6 +79,7 @@ class LocalStatus(NamedTuple):
     member_delays_s: Mapping[int, float] = MappingProxyType({})
     unreached: Mapping[int, str] = MappingProxyType({})
     outpaced: frozenset[int] = frozenset()
+    leader_reason: LeaderReason = LeaderReason.UNKNOWN
 
 
 class LocalCall:
@@ -113,8 +118,34 @@ class LocalMember:
     labels: tuple[tuple[str, str], ...] = ()
 
 
+def _relay(future: asyncio.Future[Any], waiter: Waiter) -> None:
+    """Pass the outcome of `future` to `waiter`, or cancel it once nobody waits any more."""
+
+    def poll() -> None:
+        nonlocal timer
+        if waiter.done():
+            future.cancel()
+        else:
+            timer = future.get_loop().call_later(WITHDRAW_POLL_S, poll)
+
+    def ended(_: object) -> None:
+        timer.cancel()
+        if future.cancelled():
+            return
+        error = future.exception()
+        if waiter.done():
+            return
+        if isinstance(error, Exception):
+            waiter.set_exception(error)
+        else:
+            waiter.set_result(future.result())
+
+    timer = future.get_loop().call_later(WITHDRAW_POLL_S, poll)
+    future.add_done_callback(ended)
+
+
 class LocalReplica:
-    """Implements kvstore.replica.Replica. If `failure` is set, it is raised instead of doing anything.
+    """Stands in for a raft.Node. If `failure` is set, it is raised instead of doing anything.
 
     To propose the kinds above FIRST_KINDS_MAX, list them in `command_kinds`.
     """
@@ -161,6 +192,7 @@ class LocalReplica:
     node_id = LocalStatus().node_id
     cluster_id = LocalStatus().cluster_id
     term = LocalStatus().term
+    is_slow = False
 
     async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
         self.timeouts_s.append(timeout_s)
@@ -218,6 +250,16 @@ class LocalReplica:
         self, command: bytes, /, *, timeout_s: float, ack: AckRequest | None = None
     ) -> asyncio.Future[AckedResult]:
         return asyncio.ensure_future(self.propose_acked(command, timeout_s=timeout_s, ack=ack))
+
+    def propose_for(self, waiter: Waiter, command: bytes, *, timeout_s: float) -> None:
+        if not waiter.done():
+            _relay(self.propose_acked_nowait(command, timeout_s=timeout_s), waiter)
+
+    def read_barrier_for(self, waiter: Waiter, *, timeout_s: float) -> None:
+        _relay(asyncio.ensure_future(self.read_barrier(timeout_s=timeout_s)), waiter)
+
+    async def ack_barrier(self, *, timeout_s: float) -> None:
+        pass
 
     async def propose_leader_acked(self, command: bytes, /, *, timeout_s: float) -> LeaderAck:
         if self.failure is not None:

@@ -9,9 +9,8 @@ from random import Random
 import pytest
 
 from kvstore.snapshots.backup import SnapshotDamaged, SnapshotUnusable
-from kvstore.snapshots.etcd import bolt, bolt_reader
-from kvstore.snapshots.etcd.bolt import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE_HEADER, Meta
-from kvstore.snapshots.etcd.bolt_reader import BoltReader
+from kvstore.snapshots.etcd import bolt
+from kvstore.snapshots.etcd.bolt import BRANCH_ELEMENT, LEAF_ELEMENT, PAGE_HEADER, BoltReader, Meta
 from tests.support.kvstore.etcd_files import Bucket, database
 
 PAGE = 512
@@ -152,6 +151,6 @@ def test_a_broken_tree_is_named(pages: list[bytes], reason: str) -> None:
 
 
 def test_an_entry_that_no_member_could_hold_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bolt_reader, "ENTRY_BYTES_MAX", 100)
+    monkeypatch.setattr(bolt, "ENTRY_BYTES_MAX", 100)
     with pytest.raises(SnapshotUnusable, match="has 101 bytes, and the limit is 100"):
         entries(database({b"b": {b"k": bytes(100)}}))

@@ -13,7 +13,7 @@ from kvstore.pb import lease_pb2
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, SnapshotUnusable
 from kvstore.snapshots.etcd import export as exporting
-from kvstore.snapshots.etcd.bolt_reader import BoltReader
+from kvstore.snapshots.etcd.bolt import BoltReader
 from kvstore.snapshots.etcd.export import Exported, export
 from kvstore.store import Store
 from tests.kvstore.snapshots.backups import taken

@@ -1,11 +1,16 @@
-"""Which keys the user of a client may read, by its roles. Every user may look up its own."""
+"""Finds out which keys the user of a client may read, and whether the server would accept its writes."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from contextlib import suppress
+
 from kvstore.client.auth import Auth
 from kvstore.client.connection import HISTORY_READABLE, REQUIRE_LEADER
-from kvstore.client.errors import RequestRefused
+from kvstore.client.errors import OutcomeUnknown, PolicyUnmet, RequestRefused, Unavailable
 from kvstore.client.failover import Failover
+from kvstore.client.interface import BasicClient
+from kvstore.client.operations import Operation, Txn
 from kvstore.key_ranges import EVERY_KEY_FROM, KeyRange
 from kvstore.pb.history_pb2 import HistoryReadableRequest
 
@@ -40,3 +45,21 @@ async def readable_ranges(auth: Auth, user: str) -> list[KeyRange]:
         elif end == EVERY_KEY_FROM or merged[-1][1] < end:
             merged[-1] = merged[-1][0], end
     return merged
+
+
+async def probe(
+    client: BasicClient,
+    writes: Iterable[Operation],
+    *,
+    repair: bool = False,
+    timeout_s: float | None = None,
+) -> None:
+    """Raise RequestRefused if the server would refuse `writes`, for their size or for a permission.
+
+    It checks both branches of a txn, and they are in the one that is never taken.
+    """
+    try:
+        with suppress(PolicyUnmet):  # accepted all the same
+            await client.txn(Txn(failure=tuple(writes)), repair=repair, timeout_s=timeout_s)
+    except OutcomeUnknown as error:  # it changes nothing, whatever its outcome
+        raise Unavailable(error.message, code=error.code, endpoint=error.endpoint) from None
