@@ -16,7 +16,7 @@ To add a kind of command:
    use it whenever they may, list it in tasks/features.py. A new RPC needs an entry in
    server/requests/access_rules.py.
 4. If it changes keys, teach it to the checks before the log, which know only puts, deletes, txns and leases:
-   alarms.py, reserved.py and room.py in kvstore.server, and `txn.value_reads`.
+   alarms.py, reserved.py and disk_admission.py in server/requests, and `txn.value_reads`.
 5. Teach it to the readers of the log: quorumlog_server/entry_descriptions.py for `quorumlog wal`, and
    logged_writes.py for the history checker.
 """

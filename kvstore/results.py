@@ -36,7 +36,7 @@ RESPONSE_TYPES: Final[dict[int, type[WriteResponse]]] = {
     CommandKind.TXN: TxnResponse,
 }
 
-PUT, DELETED, NOTHING_THERE = range(3)
+PUT, DELETED, NOT_FOUND = range(3)
 """The outcomes of an op in a plain txn. The compiled code uses the same numbers."""
 
 
@@ -53,29 +53,29 @@ class PlainOutcome(NamedTuple):
 
     before: int
     """The revision before it."""
-    became: bytes
-    """One byte for whether the comparisons succeeded, then one per op: PUT, DELETED or NOTHING_THERE."""
+    outcomes: bytes
+    """One byte for whether the comparisons succeeded, then one per op: PUT, DELETED or NOT_FOUND."""
 
     @property
     def succeeded(self) -> bool:
-        return bool(self.became[0])
+        return bool(self.outcomes[0])
 
     @property
     def revision(self) -> int:
         """The revision after it."""
-        return self.before + (self.became.count(NOTHING_THERE, 1) < len(self.became) - 1)
+        return self.before + (self.outcomes.count(NOT_FOUND, 1) < len(self.outcomes) - 1)
 
     def response(self) -> TxnResponse:
         """Return the answer for a client."""
         response = TxnResponse(succeeded=self.succeeded)
         revision = self.before
-        for became in self.became[1:]:
+        for outcome in self.outcomes[1:]:
             answer = response.responses.add()
-            if became == PUT:
+            if outcome == PUT:
                 revision = self.before + 1
                 answer.response_put.header.revision = revision
                 continue
-            if became == DELETED:
+            if outcome == DELETED:
                 revision = self.before + 1
                 answer.response_delete_range.deleted = 1
             answer.response_delete_range.header.revision = revision

@@ -53,7 +53,7 @@ class Idleness:
     """Tells long work whether any client may be waiting for the event loop."""
 
     def __init__(self, activity: Callable[[], int]) -> None:
-        """`activity` returns a number that changes while clients are served."""
+        """Start observing. `activity` returns a number that changes while clients are served."""
         self._activity = activity
         self._last = activity()
         self._changed_s = -inf

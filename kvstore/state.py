@@ -41,7 +41,6 @@ from kvstore.errors import (
 )
 from kvstore.key_ranges import prefix_range
 from kvstore.mvcc import kept_deletes, leases, txn
-from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.compaction import events_begin, swept_end
 from kvstore.mvcc.deletes import count_deleted
 from kvstore.mvcc.hashing import hash_all, hash_revisions
@@ -62,6 +61,7 @@ from kvstore.mvcc.known_keys import load_batch
 from kvstore.mvcc.pages import PageCache
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted
 from kvstore.mvcc.ranges import RangeResult, check_revision, range_over
+from kvstore.mvcc.response_limits import ResponseShare
 from kvstore.mvcc.scans import ALL, Record
 from kvstore.mvcc.stubs import STUB_MIN, head_of
 from kvstore.mvcc.view import KnownKeys, Overlay, SnapshotView
@@ -136,8 +136,9 @@ class State(ABC):
         """Key counts of recent large deletes whose tombstones are all written, by revision."""
         self._full_scans: set[SnapshotView] = set()  # for backups, hashes and estimates
         self.format_obstacle: str | None = None
-        """Why this member has no space for the newest format; "" if it has, None if that is not known
-        (kvstore.tasks.features)."""
+        """Why this member has no space for the newest format, if kvstore.tasks.features has found so."""
+        self.fits_newest_format = False
+        """Whether it is known to have that space."""
         self.client_activity: Callable[[], int] = lambda: 0
         """Returns a number that rises while the server serves clients."""
 
@@ -274,7 +275,7 @@ class State(ABC):
     async def range(
         self,
         request: RangeRequest,
-        share: AnswerShare | None = None,
+        share: ResponseShare | None = None,
         hidden: Span | None = None,
         page_bytes: int = 0,
     ) -> RangeResult:
@@ -330,7 +331,7 @@ class State(ABC):
         with _Reading(self) as view:
             return lookup(view, key, revision - 1)
 
-    async def txn(self, request: TxnRequest, share: AnswerShare | None = None) -> TxnResponse:
+    async def txn(self, request: TxnRequest, share: ResponseShare | None = None) -> TxnResponse:
         """Answer a txn that only reads (`validation.is_read_only`). `share`: as in `range`. Raises
         ApiError."""
         return await self.read(lambda view: txn.read_txn(view, request, share))
@@ -586,7 +587,7 @@ class State(ABC):
             if (index := queries.queried_index(query, queries.HAS_APPLIED)) is not None:
                 return queries.YES if self.applied_index >= index else queries.BEHIND
             if (index := queries.queried_index(query, queries.IS_INTACT)) is not None:
-                if self.applied_index >= index and not (self.damage.values or self.damage.in_tables):
+                if self.applied_index >= index and not (self.damage.values or self.damage.table_corruption):
                     return queries.YES
             if (value := queries.queried_value(query)) is not None:
                 if (stored := self._read_value(value)) is not None:
@@ -594,7 +595,7 @@ class State(ABC):
                 if value.revision < self.compact_revision:
                     return queries.COMPACTED
             if query == queries.FITS_NEWEST_FORMAT:
-                if self.format == FORMAT_WITH_VALUE_FILES or self.format_obstacle == "":
+                if self.format == FORMAT_WITH_VALUE_FILES or self.fits_newest_format:
                     return queries.YES
         return queries.NO
 
@@ -611,7 +612,7 @@ class State(ABC):
         if self.is_lost:
             raise STATE_LOST.error()
 
-    def condemn(self, reason: str) -> None:
+    def mark_corrupt(self, reason: str) -> None:
         """Mark the state as corrupt. The process must then exit, and the next start rebuilds the state."""
         self._corrupt(reason)
 

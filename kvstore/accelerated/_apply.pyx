@@ -30,7 +30,7 @@ cdef enum:
     PUTS_COMMAND = 6
     TXNS_COMMAND = 8
     WRITES_COMMAND = 13
-    NOTHING_THERE = 2  # kvstore.results
+    NOT_FOUND = 2  # kvstore.results
     READ_BYTES_MAX = 262144  # keys and values in one response
 
 cdef object _new_tuple = tuple.__new__  # makes a named tuple without a call of Python code
@@ -371,7 +371,7 @@ cdef bytes _run_plain_txn(Group group, Txn* txn):
     for i in range(txn.success.count):
         op = &txn.success.ops[i]
         is_missing = _change_key(group, op) is None
-        outcome[i + 1] = 0 if op.kind == PUT else NOTHING_THERE if is_missing else 1
+        outcome[i + 1] = 0 if op.kind == PUT else NOT_FOUND if is_missing else 1
     return PyBytes_FromStringAndSize(<char*>outcome, txn.success.count + 1)
 
 

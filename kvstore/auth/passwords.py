@@ -26,8 +26,8 @@ PASSWORD_BYTES_MAX: Final = 72
 """bcrypt's limit."""
 
 WAITING_MAX: Final = 64
-"""How many logins may wait for the thread. That is about as many as it gets through before clients time
-out. Others are told to retry."""
+"""How many logins may wait for the thread: about as many as it can verify before their clients time out.
+Others are told to retry."""
 NEW_WAITING_MAX: Final = 4096
 """How many new passwords may wait for it. Only administrators set them, and their clients do not retry."""
 
@@ -76,7 +76,7 @@ def _salted_hash(password: bytes) -> bytes:
 
 
 class Passwords:
-    """Has one thread of its own, so that a flood of logins takes at most one processor."""
+    """Runs bcrypt in a single thread, so that a flood of logins takes at most one processor."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="kvstore passwords")

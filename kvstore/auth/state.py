@@ -40,7 +40,7 @@ class Auth:
     """A read-only view of the record. The store replaces it with each change, so `is` detects changes."""
 
     def __init__(self, record: bytes | None = None, previous: Auth | None = None) -> None:
-        """`previous` is the view from exactly one command earlier."""
+        """Parse the record. `previous` is the view from exactly one command earlier."""
         state = parse_state(record)
         self.record = record
         self.is_enabled = state.enabled

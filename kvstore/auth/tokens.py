@@ -26,7 +26,7 @@ from kvstore.pb.auth_state_pb2 import User
 KEY_BYTES: Final = 32
 
 REMEMBERED_MAX: Final = 50_000
-"""For how many tokens a member remembers the last use. If there are more, the longest unused expire early."""
+"""The number of tokens whose last use a member remembers. Beyond it, the least recently used expire early."""
 
 _TOKEN: Final = re.compile(r"((?:[0-9a-f]{2})+)\.([0-9]{1,12})\.[0-9a-f]{64}")
 

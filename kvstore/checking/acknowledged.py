@@ -69,7 +69,8 @@ class _Last(NamedTuple):
 
 
 def check_acknowledged(history: History, states: Sequence[State] = ()) -> list[Violation]:
-    """Return what is wrong: lost-write, phantom, refused-but-applied, wrong-branch, doubled-write."""
+    """Return the violations, of the kinds lost-write, phantom, refused-but-applied, wrong-branch and
+    doubled-write."""
     check = _Check(history)
     violations: list[Violation] = []
     for violation in check.run(states):

@@ -31,7 +31,7 @@ class Past:
     """The keys of a store, replayed revision by revision."""
 
     def __init__(self, revision: int = 1, leased: bytes = b"\xff") -> None:
-        """`leased` is the prefix of keys that are deleted only when their lease ends."""
+        """Start with no keys. `leased` is the prefix of keys that are deleted only when their lease ends."""
         self.revision = revision
         self.keys: dict[bytes, Change] = {}
         self._leased = leased

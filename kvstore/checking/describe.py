@@ -103,8 +103,8 @@ def answer_text(operation: Operation) -> str:
     if operation.outcome == "ok" and operation.result is not None:
         but = f", but: {shown(operation.error)}" if operation.error else ""
         return f"revision {operation.revision}: {result_text(operation.result)}{but}"
-    said = f": {shown(operation.error)}" if operation.error else ""
-    return OUTCOMES[operation.outcome] + said
+    suffix = f": {shown(operation.error)}" if operation.error else ""
+    return OUTCOMES[operation.outcome] + suffix
 
 
 def operation_text(operation: Operation, origin_ns: int) -> str:
@@ -128,9 +128,9 @@ def operation_text(operation: Operation, origin_ns: int) -> str:
 
 def _compare_text(compare: Compare) -> str:
     expected = compare.expected
-    told = data_text(expected) if isinstance(expected, bytes) else str(expected)
+    operand = data_text(expected) if isinstance(expected, bytes) else str(expected)
     verb = "is" if compare.operator == "=" else compare.operator
-    return f"{compare.target} of {keys_text(compare.key, compare.range_end)} {verb} {told}"
+    return f"{compare.target} of {keys_text(compare.key, compare.range_end)} {verb} {operand}"
 
 
 def _ops_text(ops: tuple[Put | Delete | Range, ...]) -> str:

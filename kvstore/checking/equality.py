@@ -31,12 +31,12 @@ def check_hashes(hashes: Sequence[NodeHash]) -> list[Violation]:
     """
     spans = {(one.revision, one.compact_revision) for one in hashes}
     if len(spans) > 1:
-        told = ", ".join(f"{one.name}: {one.compact_revision} to {one.revision}" for one in hashes)
-        raise Undecided(f"the members hashed different revisions ({told})")
+        listing = ", ".join(f"{one.name}: {one.compact_revision} to {one.revision}" for one in hashes)
+        raise Undecided(f"the members hashed different revisions ({listing})")
     if len({one.hash for one in hashes}) <= 1:
         return []
-    told = ", ".join(f"{one.name} {one.hash:08x}" for one in hashes)
-    return [Violation("nodes-differ", f"the hashes at revision {hashes[0].revision} are {told}")]
+    listing = ", ".join(f"{one.name} {one.hash:08x}" for one in hashes)
+    return [Violation("nodes-differ", f"the hashes at revision {hashes[0].revision} are {listing}")]
 
 
 def check_states(states: Sequence[State]) -> list[Violation]:

@@ -207,10 +207,10 @@ class Operation:
 
     def __str__(self) -> str:
         end = f"{self.return_ns}" if self.return_ns is not None else "?"
-        told = f"revision {self.revision}: {self.result}" if self.outcome == "ok" else self.error
+        answer = f"revision {self.revision}: {self.result}" if self.outcome == "ok" else self.error
         return (
             f"#{self.id} process {self.process} at {self.node} [{self.call_ns}, {end}] "
-            f"{self.request} -> {self.outcome} {told}"
+            f"{self.request} -> {self.outcome} {answer}"
         )
 
 

@@ -139,14 +139,14 @@ def _call_event(operation: Operation) -> dict[str, Any]:
 
 def _end_event(operation: Operation) -> dict[str, Any] | None:
     if operation.outcome == "ok" and operation.result is not None:
-        said = {"err": _clean(operation.error)} if operation.error else {}
+        error = {"err": _clean(operation.error)} if operation.error else {}
         return {
             "type": "ok",
             "id": operation.id,
             "t": operation.return_ns,
             "revision": operation.revision,
             "resp": _result_shape(operation.result),
-            **said,
+            **error,
         }
     if operation.outcome == "fail":
         at_ns = operation.call_ns if operation.return_ns is None else operation.return_ns

@@ -11,7 +11,7 @@ from typing import Final
 from kvstore.checking.describe import OUTCOMES, answer_text, operation_text, request_text, shown
 from kvstore.checking.history import Operation, Range, Watch
 from kvstore.checking.revision_checker import Violation
-from kvstore.checking.timeline import Fault, Kind, Lane, Moment, Note, Span, Timeline, Verdict, render
+from kvstore.checking.timeline import Fault, Kind, Moment, Note, Span, Timeline, Verdict, render
 from kvstore.checking.verdict import Report
 
 OPERATIONS_DRAWN_MAX: Final = 200_000
@@ -107,13 +107,13 @@ def _drawn(report: Report) -> tuple[list[Operation], str]:
 
 
 def _end_ns(operation: Operation) -> int:
-    """Return where the picture of a call ends. If its outcome is unknown, that is where its caller gave
+    """Return the time at which a call's span ends. With an unknown outcome, that is when its caller gave
     up."""
     end_ns = operation.return_ns if operation.return_ns is not None else operation.gave_up_ns
     return max(operation.call_ns, end_ns if end_ns is not None else operation.call_ns)
 
 
-def _lanes(operations: Sequence[Operation]) -> tuple[list[Lane], dict[int, int]]:
+def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
     """Return the lanes, and the lane of each client. After an unknown outcome a client takes a new process
     id. So a client that begins when another has ended continues its lane; otherwise a long run would have
     thousands of lanes."""
@@ -146,7 +146,7 @@ def _lanes(operations: Sequence[Operation]) -> tuple[list[Lane], dict[int, int]]
         heapq.heappush(idle, (last[process], lane))
     order = sorted(range(len(owners)), key=lambda lane: (owners[lane][0], min(owners[lane][1])))
     place = {lane: number for number, lane in enumerate(order)}
-    lanes = [Lane(_lane_name(*owners[lane])) for lane in order]
+    lanes = [_lane_name(*owners[lane]) for lane in order]
     return lanes, {process: place[lane] for process, lane in lane_of.items()}
 
 

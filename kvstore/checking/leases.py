@@ -78,7 +78,7 @@ class _End(NamedTuple):
 
 
 def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) -> list[Violation]:
-    """Return what is wrong: lease-ended-early, outlived-lease."""
+    """Return the violations, of the kinds lease-ended-early and outlived-lease."""
     renewals: dict[int, list[tuple[int, Operation]]] = defaultdict(list)
     """By lease: its earliest expiry, and the response that promised it."""
     granted: Counter[int] = Counter()
@@ -143,12 +143,12 @@ def _deletes(request: Request) -> list[Delete]:
 
 def _outlived(operations: Sequence[Operation], ends: Sequence[_End]) -> Iterator[Violation]:
     """Yield the keys that were still there when their lease was over."""
-    over: dict[int, _End] = {}
+    first_ends: dict[int, _End] = {}
     for end in ends:
-        if end.revision and (end.lease not in over or end.revision < over[end.lease].revision):
-            over[end.lease] = end
-    for operation in operations if over else ():
+        if end.revision and (end.lease not in first_ends or end.revision < first_ends[end.lease].revision):
+            first_ends[end.lease] = end
+    for operation in operations if first_ends else ():
         for kv in kvs_of(operation.result):
-            if kv.lease in over and operation.revision >= over[kv.lease].revision:
+            if kv.lease in first_ends and operation.revision >= first_ends[kv.lease].revision:
                 text = f"{data_text(kv.key)} has the lease {kv.lease}, which was over"
-                yield Violation("outlived-lease", text, (over[kv.lease].evidence, operation))
+                yield Violation("outlived-lease", text, (first_ends[kv.lease].evidence, operation))

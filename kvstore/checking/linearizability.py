@@ -47,7 +47,7 @@ CALLS_SHOWN = 8
 
 Value = bytes | None
 Step = Callable[[Value], tuple[bool, Value]]
-"""Takes the value of the register. Returns whether the reply is right, and the new value."""
+"""A transition of the register: given its value, returns whether the reply is right, and the new value."""
 
 
 @dataclass(slots=True)

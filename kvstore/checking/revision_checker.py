@@ -412,8 +412,8 @@ class _Search:
         for kv in due:
             writer = self.writers.get(kv.mod_revision)
             if writer is not None and newest.get(kv.key, 0) < kv.mod_revision:
-                told = f"the acknowledged write of revision {kv.mod_revision} is missing; {text}"
-                return Violation("lost-write", told, (writer, operation))
+                missing_text = f"the acknowledged write of revision {kv.mod_revision} is missing; {text}"
+                return Violation("lost-write", missing_text, (writer, operation))
         return Violation("response", text, (operation,))
 
 

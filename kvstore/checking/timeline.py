@@ -1,10 +1,6 @@
 """Renders a timeline as a self-contained HTML file, with lanes, spans and marked faults.
 
-It is independent of histories (history_timeline.py converts them), so it can draw any events in lanes:
-
-    lanes = [Lane("leader", is_band=True), Lane("client 1")]
-    spans = [Span(0, 0, 900, "band0", "n1, term 2"), Span(1, 100, 350, "ok", "#1 put", "k = v\\nrevision 2")]
-    path.write_text(render(Timeline("A run", Verdict("correct", "good"), lanes=lanes, spans=spans)))
+history_timeline.py converts a history into such a timeline.
 
 Every text may come from anybody: it is escaped in the page, and the script uses it as text only. The page may
 load nothing and run nothing but its own script, which its Content-Security-Policy names by hash.
@@ -22,21 +18,12 @@ from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.checking.timeline_page import SCRIPT, STYLE
 
-Kind = Literal["ok", "refused", "unknown", "band0", "band1", "band2", "band3", "band4", "band5"]
-KINDS: Final[tuple[Kind, ...]] = (
-    *("ok", "refused", "unknown"),
-    *("band0", "band1", "band2", "band3", "band4", "band5"),
-)
+Kind = Literal["ok", "refused", "unknown"]
+KINDS: Final[tuple[Kind, ...]] = ("ok", "refused", "unknown")
 
 _POLICY: Final = (
     "default-src 'none'; script-src {script}; style-src {style}; base-uri 'none'; form-action 'none'"
 )
-
-
-class Lane(NamedTuple):
-    name: str
-    is_band: bool = False
-    """Whether this is a row of states (leader, term) rather than calls. Its spans show their titles."""
 
 
 class Span(NamedTuple):
@@ -90,7 +77,7 @@ class Timeline:
     lead: str = ""
     facts: Sequence[tuple[str, str]] = ()
     """(label, number) for the tiles on top."""
-    lanes: Sequence[Lane] = ()
+    lanes: Sequence[str] = ()
     spans: Sequence[Span] = ()
     moments: Sequence[Moment] = ()
     faults: Sequence[Fault] = field(default_factory=list)
@@ -199,7 +186,7 @@ def _data(timeline: Timeline) -> str:
         faults.append(shape)
     data = {
         "total": max(end_ns - origin_ns, 1),
-        "lanes": [lane._asdict() for lane in timeline.lanes],
+        "lanes": [{"name": name} for name in timeline.lanes],
         "spans": {
             "kinds": KINDS,
             "lane": [span.lane for span in spans],

@@ -10,16 +10,12 @@ STYLE: Final = """
   --page: #f6f7f9; --card: #ffffff; --ink: #1c2330; --soft: #5b6675; --line: #dde1e7; --stripe: #f3f5f8;
   --ok: #0072b2; --refused: #d98a00; --unknown: #a6558a; --fault: #d1320a; --mark: #39414e;
   --good: #00745a; --shade: rgba(20, 30, 50, .10);
-  --band0: #cfe3f1; --band1: #f6e3bd; --band2: #d7e8d2; --band3: #ead5e3; --band4: #e3dfd6;
-    --band5: #d3d9ee;
 }
 @media (prefers-color-scheme: dark) {
   :root {
     --page: #12161c; --card: #1a2028; --ink: #e8ecf2; --soft: #9aa7b8; --line: #2c3541; --stripe: #1e252f;
     --ok: #56a9e0; --refused: #e9ab3c; --unknown: #d58abb; --fault: #ff7043; --mark: #c3ccd8;
     --good: #35c19a; --shade: rgba(0, 0, 0, .45);
-    --band0: #23445c; --band1: #55431d; --band2: #2c4a2b; --band3: #4d3144; --band4: #423e36;
-      --band5: #31385c;
   }
 }
 * { box-sizing: border-box; }
@@ -116,8 +112,7 @@ SCRIPT: Final = r"""
   function readColours() {
     const style = getComputedStyle(document.documentElement);
     for (const name of ["page", "card", "ink", "soft", "line", "stripe", "ok", "refused", "unknown",
-      "fault", "mark",
-      "band0", "band1", "band2", "band3", "band4", "band5"])
+      "fault", "mark"])
       colours[name] = style.getPropertyValue("--" + name).trim();
     const tile = document.createElement("canvas");
     tile.width = tile.height = 6;
@@ -230,7 +225,7 @@ SCRIPT: Final = r"""
       drawLane(pen, n, y);
       pen.fillStyle = colours.card; pen.fillRect(0, y, gutter - 6, ROW);
       if (n % 2) { pen.fillStyle = colours.stripe; pen.fillRect(0, y, gutter - 6, ROW); }
-      pen.fillStyle = lane.is_band ? colours.ink : colours.soft;
+      pen.fillStyle = colours.soft;
       pen.fillText(label(lane), 12, y + 16, gutter - 20);
     });
     pen.fillStyle = colours.card; pen.fillRect(0, 0, width, TOP);
@@ -282,7 +277,6 @@ SCRIPT: Final = r"""
     for (let i = bisect(lane, from); i < last && spans.start[i] <= to; i++) {
       const kind = spans.kinds[spans.kind[i]], a = Math.max(gutter - 4, x(spans.start[i]));
       const b = Math.min(width - PAD, x(spans.end[i])), w = Math.max(b - a, 1.5);
-      if (kind.startsWith("band")) { drawBand(pen, i, kind, a, b, y); continue; }
       const marked = why.has(i);
       if (!marked && b <= covered && coveredKind === kind) continue;
       covered = a + w; coveredKind = kind;
@@ -313,15 +307,6 @@ SCRIPT: Final = r"""
   function drawOpenEnd(pen, px, y) {
     pen.beginPath(); pen.moveTo(px + 2, y + 7); pen.lineTo(px + 7, y + 12); pen.lineTo(px + 2, y + 17);
       pen.stroke();
-  }
-
-  function drawBand(pen, i, kind, a, b, y) {
-    pen.fillStyle = colours[kind]; pen.fillRect(a, y + 2, Math.max(1, b - a - 1), ROW - 4);
-    const text = spans.title[i];
-    if (b - a > 14 + Math.min(60, pen.measureText(text).width)) {
-      pen.save(); pen.beginPath(); pen.rect(a, y, b - a - 2, ROW); pen.clip();
-      pen.fillStyle = colours.ink; pen.fillText(text, Math.max(a, gutter) + 6, y + 16); pen.restore();
-    }
   }
 
   function drawFaultNames(pen, y0) {

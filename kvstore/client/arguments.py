@@ -16,7 +16,8 @@ _ARGUMENTS = {"ID": "member_id", "isLearner": "is_learner", "peerURLs": "peer_ur
 
 
 def to_bytes(name: str, value: StrOrBytes) -> bytes:
-    """Raises TypeError, or ValueError for text that UTF-8 cannot encode, such as some file names."""
+    """Convert a key or value to bytes. Raises TypeError, or ValueError for text that UTF-8 cannot encode,
+    such as some file names."""
     if isinstance(value, bytes):
         return value
     if not isinstance(value, str):
@@ -28,7 +29,7 @@ def to_bytes(name: str, value: StrOrBytes) -> bytes:
 
 
 def to_urls(urls: str | Iterable[str]) -> Iterable[str]:
-    """A single URL may stand for a list of one."""
+    """Return a list of URLs, given either several or a single one."""
     return [urls] if isinstance(urls, str) else urls
 
 

@@ -40,7 +40,8 @@ _PROGRESS_S: Final = 0.1
 """The interval between progress requests. etcd drops those that come while a watch catches up."""
 
 _READS_AFTER_S: Final = 0.15
-"""How long the costly proof waits for a cheaper one. etcd sends a batch of history every 100 ms."""
+"""How long to wait for a cheaper proof of the end before resorting to reads. etcd sends a batch of history
+every 100 ms."""
 
 _OLD_BATCH_REVISIONS_MAX: Final = 1000
 """`watchBatchMaxRevs` in the releases of etcd whose progress notifications come too early."""
@@ -55,7 +56,7 @@ NARROWING_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit for its response, to which etcd adds up to a thousand later revisions."""
 
 
-class Past:
+class HistoryReader:
     """Reads what the store held at earlier revisions."""
 
     def __init__(
@@ -64,14 +65,15 @@ class Past:
         connect: Callable[[int], AbstractAsyncContextManager[Failover]],
         timeout_s: float,
     ) -> None:
-        """`connect` opens connections for a watch, with a limit for the bytes of a response."""
+        """Read through `client`. `connect` opens connections for a watch, with a limit for the bytes of a
+        response."""
         self.client = client
         self._connect = connect
         self.timeout_s = timeout_s
         self._scan_timeout_s = max(timeout_s, SCAN_TIMEOUT_S)
 
     async def newest_revision(self, key: bytes) -> int:
-        """`key`: any key that the user may read."""
+        """Return the store's current revision. `key`: any key that the user may read."""
         return (await self.client.range(key, count_only=True, timeout_s=self.timeout_s)).header.revision
 
     async def is_kept(self, key: bytes, revision: int) -> bool:
@@ -185,8 +187,8 @@ class Past:
 class _End:
     """Decides when one stream has sent all changes up to a revision."""
 
-    def __init__(self, past: Past, wanted: rpc_pb2.WatchCreateRequest, through: int) -> None:
-        self._past = past
+    def __init__(self, reader: HistoryReader, wanted: rpc_pb2.WatchCreateRequest, through: int) -> None:
+        self._reader = reader
         self._wanted = wanted
         self._through = through
         """Lowered once the range's last change is known."""
@@ -222,7 +224,7 @@ class _End:
         request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
         self._notifies_in_order = None
         with suppress(ClientError):  # not every user may ask
-            deadline = Deadline(self._past.timeout_s)
+            deadline = Deadline(self._reader.timeout_s)
             status = await connection.call(wire.STATUS, rpc_pb2.StatusRequest(), deadline)
             self._notifies_in_order = notifies_in_order(status.version)
         if not self._notifies_in_order:
@@ -230,7 +232,7 @@ class _End:
             await asyncio.sleep(_READS_AFTER_S)
             wanted = self._wanted
             try:
-                self._through = await self._past.last_change(
+                self._through = await self._reader.last_change(
                     wanted.key, wanted.range_end, wanted.start_revision - 1, self._through
                 )
             except ClientError as error:
@@ -255,7 +257,9 @@ def notifies_in_order(version: str) -> bool | None:
     return release >= (3, 5, 13) or (3, 4, 31) <= release < (3, 5, 0)
 
 
-async def narrowed(past: Past, ranges: Sequence[KeyRange], after: int, through: int) -> Sequence[KeyRange]:
+async def narrowed(
+    reader: HistoryReader, ranges: Sequence[KeyRange], after: int, through: int
+) -> Sequence[KeyRange]:
     """Return parts of `ranges` that include all their keys which have changed between two revisions."""
     found: list[KeyRange] = []
     try:
@@ -263,7 +267,7 @@ async def narrowed(past: Past, ranges: Sequence[KeyRange], after: int, through: 
             for searched in ranges:
                 keys: set[bytes] = set()
                 is_sparse = True
-                changes = past.changes(searched, after, through, response_bytes_max=NARROWING_BYTES_MAX)
+                changes = reader.changes(searched, after, through, response_bytes_max=NARROWING_BYTES_MAX)
                 async with aclosing(changes):
                     async for kv in changes:
                         keys.add(kv.key)
@@ -276,21 +280,25 @@ async def narrowed(past: Past, ranges: Sequence[KeyRange], after: int, through: 
 
 
 async def changed_keys(
-    past: Past, keys: KeyRange, after: int, through: int, on_compared: Callable[[], None] = lambda: None
+    reader: HistoryReader,
+    keys: KeyRange,
+    after: int,
+    through: int,
+    on_compared: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[dict[bytes, int], None]:
-    """Yield the keys of a range that have another version at the revision `through` than at `after`, in
+    """Yield the keys of a range whose version at the revision `through` differs from that at `after`, in
     ascending order, each with its `mod_revision` at `through`: 0 if it is absent. They come in runs that fit
     into a txn, even with the unchanged keys in between.
 
-        A watch cannot be relied on for that: a server may refuse to send a revision with a million events. So the
-        keys at the two revisions are compared, page by page. A watch only narrows the search, if its answer is
-        quick and small.
+    A watch cannot be relied on to find them: a server may refuse to send a revision with a million events. So
+    the keys at the two revisions are compared, page by page, in bounded memory. A watch only narrows the
+    search, if its response is quick and small.
     """
     run: dict[bytes, int] = {}
     spanned = 0
     async with (
-        aclosing(past.kvs(*keys, after, keys_only=True)) as olds,
-        aclosing(past.kvs(*keys, through, keys_only=True)) as news,
+        aclosing(reader.kvs(*keys, after, keys_only=True)) as olds,
+        aclosing(reader.kvs(*keys, through, keys_only=True)) as news,
     ):
         old, new = await anext(olds, None), await anext(news, None)
         while old or new:

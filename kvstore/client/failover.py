@@ -1,4 +1,4 @@
-"""Which endpoint gets a request, and when it is retried.
+"""Chooses the endpoint for each request, and retries failed requests.
 
 A *read* moves on to the next endpoint when one fails, or is silent for `connect_timeout_s`. The client keeps
 waiting for the silent one as well, and takes the first answer (a hedged request). So a slow read is not cut
@@ -87,8 +87,9 @@ class Failover:
         retries_writes: bool = True,
         nearest: bool = False,
     ) -> None:
-        """`credentials`: ngrpc.channel_credentials, for endpoints with TLS. Without `retries_writes`, `write`
-        does not retry even an idempotent write after an unknown outcome."""
+        """Store the settings, without connecting. `credentials`: ngrpc.channel_credentials, for endpoints
+        with TLS. Without `retries_writes`, `write` does not retry even an idempotent write after an unknown
+        outcome."""
         check_seconds("timeout_s", timeout_s)
         check_seconds("connect_timeout_s", connect_timeout_s)
         self._endpoints = endpoints
@@ -449,13 +450,14 @@ class Failover:
         self._look_for_other_members(errors)
 
     def _look_for_other_members(self, errors: Sequence[Unavailable]) -> None:
-        """If the only member that has answered cannot serve, its endpoint may also lead to one that can."""
+        """Have the watchdog redial an endpoint that is the only one to answer but cannot serve: it may also
+        lead to a member that can."""
         answers = _answers(errors)
         if len(answers) == 1 and answers[0].endpoint in self._connections:
             self._connections[answers[0].endpoint].suspect()
 
     async def _race_once(self, deadline: Deadline) -> None:
-        """With `nearest`, begin at the endpoint that connects first."""
+        """Prefer the endpoint that connects first, if the client has `nearest` set."""
         if self._is_race_due:
             # If none connects, the call needs the rest of its time to find out why.
             winner = await first_to_connect(self._in_order(), Deadline(deadline.left_s / 2))

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from kvstore.client.changes import Past, changed_keys
+from kvstore.client.changes import HistoryReader, changed_keys
 from kvstore.client.errors import COMPACTED_TEXT, RequestRefused, is_too_large
 from kvstore.client.results import KeyValue
 from kvstore.client.watch import HistoryCompacted
@@ -43,12 +43,12 @@ class HistoryEvent:
 
 
 async def history(
-    past: Past, key: bytes, range_end: bytes, *, include_reserved: bool
+    reader: HistoryReader, key: bytes, range_end: bytes, *, include_reserved: bool
 ) -> AsyncGenerator[HistoryEvent, None]:
     """See `Client.history`."""
     shows_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
     gap = None
-    async with aclosing(_events(past, key, range_end)) as events:
+    async with aclosing(_events(reader, key, range_end)) as events:
         async for event in events:
             gap = event if event.reason else gap
             if shows_reserved or not event.kv.key.startswith(RESERVED_PREFIX):
@@ -60,14 +60,16 @@ async def history(
         )
 
 
-async def moved_keys(past: Past, keys: KeyRange, after: int, through: int) -> set[bytes] | None:
+async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, through: int) -> set[bytes] | None:
     """Return the keys of a range that were deleted between two revisions by a txn that also put a key there.
     The end of a lease never does that. Return None if there are too many changes to tell."""
     moved: set[bytes] = set()
     deleted: list[bytes] = []
     revision, has_put = 0, False
     try:
-        async with aclosing(past.changes(keys, after, through, response_bytes_max=RESPONSE_BYTES_MAX)) as kvs:
+        async with aclosing(
+            reader.changes(keys, after, through, response_bytes_max=RESPONSE_BYTES_MAX)
+        ) as kvs:
             async for kv in kvs:
                 if kv.mod_revision != revision:
                     revision, has_put, deleted = kv.mod_revision, False, []
@@ -85,19 +87,19 @@ async def moved_keys(past: Past, keys: KeyRange, after: int, through: int) -> se
     return moved
 
 
-async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent, None]:
-    newest = await past.newest_revision(key)
+async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent, None]:
+    newest = await reader.newest_revision(key)
     listed = resume_at = 1  # the revision of an empty store
     reason, fragment, retried_at = "", False, 0
     while listed < newest:
-        kept = await _oldest_kept(past, key, min(resume_at, newest), newest)
+        kept = await _oldest_kept(reader, key, min(resume_at, newest), newest)
         if kept > listed:
             yield HistoryEvent("COMPACTED", KeyValue(b"", b"", 0, kept, 0, 0), reason)
-            async for kv in past.kvs(key, range_end, kept):
+            async for kv in reader.kvs(key, range_end, kept):
                 if kv.mod_revision > listed:
                     yield HistoryEvent("PUT", kv)
             listed = kept
-        changes = past.changes(
+        changes = reader.changes(
             (key, range_end), listed, newest, response_bytes_max=RESPONSE_BYTES_MAX, fragment=fragment
         )
         try:
@@ -112,7 +114,7 @@ async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[Hi
                 resume_at, reason = missed, ""
             elif missed == listed + 1 or gap.reason.endswith(_CAUGHT_UP_TEXT):
                 if missed <= newest:
-                    async for event in _read_revision(past, (key, range_end), missed):
+                    async for event in _read_revision(reader, (key, range_end), missed):
                         yield event
                 listed, resume_at, reason = missed, missed, ""
             elif retried_at != listed:  # the server may have cancelled it along with a watch that was ahead
@@ -128,11 +130,13 @@ async def _events(past: Past, key: bytes, range_end: bytes) -> AsyncGenerator[Hi
                 raise
 
 
-async def _read_revision(past: Past, keys: KeyRange, revision: int) -> AsyncGenerator[HistoryEvent, None]:
+async def _read_revision(
+    reader: HistoryReader, keys: KeyRange, revision: int
+) -> AsyncGenerator[HistoryEvent, None]:
     """Yield the changes of one revision without a watch, in the order of their keys."""
-    async with aclosing(changed_keys(past, keys, revision - 1, revision)) as runs:
+    async with aclosing(changed_keys(reader, keys, revision - 1, revision)) as runs:
         async for run in runs:
-            puts = await past.read([key for key in run if run[key]], revision)
+            puts = await reader.read([key for key in run if run[key]], revision)
             for key in run:
                 if key in puts:
                     yield HistoryEvent("PUT", puts[key])
@@ -140,11 +144,11 @@ async def _read_revision(past: Past, keys: KeyRange, revision: int) -> AsyncGene
                     yield HistoryEvent("DELETE", KeyValue(key, b"", 0, revision, 0, 0))
 
 
-async def _oldest_kept(past: Past, key: bytes, low: int, high: int) -> int:
+async def _oldest_kept(reader: HistoryReader, key: bytes, low: int, high: int) -> int:
     """Return the first revision from `low` to `high` that is not compacted. The API has no request for it."""
-    if await past.is_kept(key, low):
+    if await reader.is_kept(key, low):
         return low
     while high - low > 1:
         middle = (low + high) // 2
-        low, high = (low, middle) if await past.is_kept(key, middle) else (middle, high)
+        low, high = (low, middle) if await reader.is_kept(key, middle) else (middle, high)
     return high

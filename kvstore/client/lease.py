@@ -207,7 +207,8 @@ class Lease:
             self._expiry.reschedule(self._now_s())
 
     def _until_renewal_s(self) -> float:
-        """Count from when the last request was sent, so that a late response does not delay the next one."""
+        """Return the time until the next renewal. It counts from when the last request was sent, so that a
+        late response does not delay the next one."""
         return max(0.0, self._left_s() - self.ttl_s * (1 - 1 / RENEWALS_PER_TTL))
 
     async def _revoke(self) -> None:
@@ -266,7 +267,8 @@ class RenewalStreams:
 
 
 class _Stream:
-    """Has at most one renewal in flight, so that a late response is never taken for that of a later one."""
+    """A stream of renewals to one endpoint. At most one is in flight, so that a late response is never
+    mistaken for that of a later one."""
 
     def __init__(self, connection: Connection, request: LeaseKeepAliveRequest, first_s: float) -> None:
         self._request = request

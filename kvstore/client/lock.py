@@ -54,7 +54,7 @@ class LeaseFile:
         self._descriptor = -1
 
     def __enter__(self) -> LeaseFile:
-        """Raises OSError, and RequestRefused if another process uses the file."""
+        """Open and lock the file. Raises OSError, and RequestRefused if another process uses it."""
         self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

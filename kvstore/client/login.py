@@ -91,7 +91,8 @@ class AuthenticatedConnection(Connection):
 
     @property
     def can_send_early(self) -> bool:
-        """The login comes first, and no password is sent to a port that has yet to answer in HTTP/2."""
+        """Always False: the login comes first, and no password is sent before the port has answered in
+        HTTP/2."""
         return self._login.token is not None and super().can_send_early
 
     async def _ask(
@@ -216,13 +217,13 @@ class AuthenticatedConnection(Connection):
         await super().close()
 
 
-def _token_rejection(response: Message) -> str:
-    """Return the reason for which a watch was cancelled, if a new token may help; otherwise "".
+def _token_rejection(response: Message) -> str | None:
+    """Return the reason for which a watch was cancelled, if a new token may help; otherwise None.
 
     etcd 3.5.1 answers "permission denied" to a watch with an expired token, too.
     """
     reason = response.cancel_reason if isinstance(response, rpc_pb2.WatchResponse) else ""
-    return reason if reason.endswith((*TOKEN_REJECTED_TEXTS, PERMISSION_DENIED_TEXT)) else ""
+    return reason if reason.endswith((*TOKEN_REJECTED_TEXTS, PERMISSION_DENIED_TEXT)) else None
 
 
 async def _after(event: asyncio.Event, messages: AsyncIterator[Message]) -> AsyncGenerator[Message, None]:

@@ -147,8 +147,8 @@ class BlockingContext(Generic[Item]):
         context: AbstractAsyncContextManager[Item],
         abandon: Callable[[], None] = lambda: None,
     ) -> None:
-        """`abandon` is called if the context ends while the blocking code is still running, because the
-        client closes."""
+        """Wrap `context`. `abandon` is called if the context ends while the blocking code is still running,
+        because the client closes."""
         self._thread = thread
         self._context = context
         self._abandon = abandon

@@ -43,7 +43,7 @@ def is_clearly_nearer(round_trip_s: float, current_s: float) -> bool:
 
 
 def is_fit(status: StatusResponse, earlier: StatusResponse) -> bool:
-    """Whether a member's status lets it take over from the one that has sent `earlier`."""
+    """Whether a member's status shows it healthy enough to replace the member that sent `earlier`."""
     own_alarm = f"memberID:{status.header.member_id} "
     return (
         status.header.cluster_id == earlier.header.cluster_id
@@ -72,7 +72,8 @@ class NearestEndpoint:
     def __init__(
         self, candidates: Sequence[Connection], timeout_s: float, prefer: Callable[[Connection], None]
     ) -> None:
-        """`timeout_s` is the client's connect timeout. `prefer` sends further calls to a connection."""
+        """Schedule the first check. `timeout_s` is the client's connect timeout. `prefer` sends further calls
+        to a connection."""
         self._candidates = candidates
         self._timeout_s = timeout_s
         self._prefer = prefer

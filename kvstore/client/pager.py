@@ -16,7 +16,7 @@ Page = TypeVar("Page", "RangeResult", "RangeResponse")
 Page_co = TypeVar("Page_co", covariant=True)
 
 _SHRINK_FACTOR: Final = 32
-"""It is large because etcd reads a refused page in full."""
+"""The divisor of the page size after a refusal. It is large because etcd reads a refused page in full."""
 
 _SMALL_PAGE_KEYS: Final = 32
 """If a page of at most this many keys times out, its size is not the cause."""
@@ -90,7 +90,7 @@ def size_of(page: Page) -> int:
 
 
 def _may_succeed_with_fewer_keys(error: ClientError, limit: int) -> bool:
-    """A page may be too large for the client, for the server, or for the timeout."""
+    """Whether the error suggests that the page was too large for the client, the server or the timeout."""
     if error.code == "DEADLINE_EXCEEDED":
         return limit > _SMALL_PAGE_KEYS
     return error.code == "RESOURCE_EXHAUSTED" and limit > 1

@@ -53,7 +53,7 @@ class Session:
     """These two and a random number, as in the metadata."""
     sequence: int = 0
     fresh: Deadline | None = None
-    """Runs from the start of its last successful write."""
+    """How long it counts as present, from the start of its last successful write."""
 
 
 class Sessions:
@@ -61,7 +61,7 @@ class Sessions:
 
     def __init__(self) -> None:
         self._opened = SessionsOpenResponse()
-        """What a member has told last. Its birth index is 0 if there are no sessions."""
+        """The latest response to a request for sessions. Its birth index is 0 if the cluster has none."""
         self._recheck = Deadline(0)
         """When a member must be asked again."""
         self._opening: dict[Connection, asyncio.Future[ClientError | None]] = {}
@@ -123,7 +123,7 @@ class Sessions:
             self._opened = opened
             self._recheck = Deadline(FRESH_S if opened.birth_index else DISABLED_RECHECK_S)
 
-    def give_back(self, session: Session) -> None:
+    def release(self, session: Session) -> None:
         self._idle.append(session)
 
     def discard_all(self) -> None:
@@ -198,9 +198,9 @@ class SessionWrite(Generic[Response]):
         raise _retry_after(refusal)
 
     def end(self) -> None:
-        """Free the session. Its next write keeps this one from being applied any later."""
+        """Release the session. Its next write prevents a late application of this one."""
         if self._session is not None:
-            self._sessions.give_back(self._session)
+            self._sessions.release(self._session)
 
     async def _send(self, connection: Connection, session: Session) -> tuple[Response, dict[str, str]]:
         metadata = (*self._metadata, (wire.SESSION_KEY, f"{session.name}{session.sequence:016x}"))

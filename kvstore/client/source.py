@@ -1,4 +1,4 @@
-"""Which cluster a restored cluster has its history from."""
+"""Asks a restored cluster which backup its history comes from."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
 
 from kvstore import registry
 from kvstore.client.auth import Auth
-from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, Past, changed_keys, narrowed
+from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, HistoryReader, changed_keys, narrowed
 from kvstore.client.errors import (
     COMPACTED_TEXT,
     FUTURE_REVISION_TEXT,
@@ -193,7 +193,7 @@ class Undo:
 
     def __init__(
         self,
-        past: Past,
+        reader: HistoryReader,
         calls: Failover,
         *,
         has_login: bool,
@@ -201,10 +201,11 @@ class Undo:
         dry_run: bool,
         progress: UndoProgress | None,
     ) -> None:
-        """`has_login`: whether the client has a user or a certificate. If not, no permissions apply."""
-        self._past = past
-        self._client = past.client
-        self._timeout_s = past.timeout_s
+        """Prepare an undo. `has_login`: whether the client has a user or a certificate. If not, no
+        permissions apply."""
+        self._reader = reader
+        self._client = reader.client
+        self._timeout_s = reader.timeout_s
         self._calls = calls
         self._after = self._through = 0
         self._has_login = has_login
@@ -284,16 +285,16 @@ class Undo:
         return found
 
     async def _newest_revision(self, key: bytes, *, at_least: int) -> int:
-        newest = await self._past.newest_revision(key)
+        newest = await self._reader.newest_revision(key)
         if at_least > newest:
             text = f"there is no revision {at_least} yet: the newest is {newest}"
             raise RequestRefused(text, code="OUT_OF_RANGE")
         return newest
 
     async def _narrowed(self, ranges: Sequence[KeyRange]) -> Sequence[KeyRange]:
-        if not await self._past.is_kept(ranges[0][0], self._after):
+        if not await self._reader.is_kept(ranges[0][0], self._after):
             raise self._compacted()
-        return await narrowed(self._past, ranges, self._after, self._through)
+        return await narrowed(self._reader, ranges, self._after, self._through)
 
     def _compacted(self) -> RequestRefused:
         return RequestRefused(
@@ -345,7 +346,7 @@ class Undo:
         page: list[_Write] = []
         size_bytes = 0
         for keys in ranges:
-            runs = changed_keys(self._past, keys, self._after, self._through, self._on_compared)
+            runs = changed_keys(self._reader, keys, self._after, self._through, self._on_compared)
             async with aclosing(runs):
                 async for run in runs:
                     for write in await self._judge(run):
@@ -369,9 +370,9 @@ class Undo:
         for key in run:
             if key.startswith(RESERVED_PREFIX):
                 result.reserved._add(key)
-        befores, nows = await self._past.read(keys, self._after), await self._past.read(keys, 0)
+        befores, nows = await self._reader.read(keys, self._after), await self._reader.read(keys, 0)
         rewritten = [key for key, now in nows.items() if run[key] not in (0, now.mod_revision)]
-        lefts = nows | await self._past.read(rewritten, self._through)
+        lefts = nows | await self._reader.read(rewritten, self._through)
         has_ended = {
             lease: await self._client.lease_status(lease, timeout_s=self._timeout_s) is None
             for lease in {kv.lease for kv in befores.values() if kv.lease}
@@ -398,9 +399,10 @@ class Undo:
         return writes
 
     async def _has_expired(self, key: bytes) -> bool:
-        """`key` is absent, and its former lease has ended."""
+        """Return whether an absent key, whose former lease has ended, expired rather than being moved by a
+        txn."""
         if self._range and not self._has_read_moves:
-            self._moved = await moved_keys(self._past, self._range, self._after, self._through)
+            self._moved = await moved_keys(self._reader, self._range, self._after, self._through)
             self._has_read_moves = True
         return self._moved is not None and key not in self._moved
 
@@ -456,7 +458,7 @@ class Undo:
         if revision := error.revision:
             with suppress(ClientError):
                 for write in writes:
-                    left = await self._past.read([write.key], revision)
+                    left = await self._reader.read([write.key], revision)
                     if _content(left.get(write.key)) != _content(write.before):
                         return False
                 return True

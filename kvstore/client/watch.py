@@ -131,8 +131,8 @@ class _Gap:
     """The period from the failure of a stream until the next stream has caught up."""
 
     def __init__(self, wanted: rpc_pb2.WatchCreateRequest) -> None:
-        """`wanted`: the watch's request, whose `start_revision` the caller advances. The user is permitted to
-        read its first key."""
+        """Start without a gap. `wanted`: the watch's request, whose `start_revision` the caller advances. The
+        user is permitted to read its first key."""
         self._wanted = wanted
         self._key = wanted.key or b"\0"
         self.is_open = False

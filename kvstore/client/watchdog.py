@@ -52,8 +52,8 @@ class Watchdog:
         ranked: Callable[[], Sequence[Connection]],
         prefer: Callable[[Connection], None],
     ) -> None:
-        """`timeout_s` is the client's connect timeout. `ranked` returns all its connections, the best first,
-        and `prefer` sends further calls to one of them."""
+        """Attach to `connection`. `timeout_s` is the client's connect timeout. `ranked` returns all its
+        connections, the best first, and `prefer` sends further calls to one of them."""
         self._connection = connection
         self._timeout_s = timeout_s
         self._ranked = ranked

@@ -171,7 +171,7 @@ class _Superseded:
     """The records that the events of one slice supersede."""
 
     def __init__(self, seeker: Any, predecessors: Predecessors, swept: bytes, compact_revision: int) -> None:
-        """`seeker`: a raw iterator."""
+        """Start at the cursor `swept`. `seeker` is a raw LevelDB iterator."""
         self._seeker = seeker
         self._predecessors = predecessors
         self._bound = pack_revision(max(compact_revision, 0), 0)

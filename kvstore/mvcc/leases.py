@@ -91,11 +91,11 @@ class Lease(NamedTuple):
         return cls(*_LEASE.unpack(data))
 
     @classmethod
-    def begun(cls, ttl_s: int, clock_ms: int) -> Lease:
+    def started(cls, ttl_s: int, clock_ms: int) -> Lease:
         """Return a lease that is granted or renewed when the lease clock is at `clock_ms`."""
         return cls(ttl_s, clock_ms + ADVANCE_MS_MAX + ttl_s * 1000)
 
-    def is_over(self, clock_ms: int) -> bool:
+    def is_expired(self, clock_ms: int) -> bool:
         return self.end_ms <= clock_ms
 
     def left_ms(self, clock_ms: int) -> int:
@@ -145,7 +145,7 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
     elif kind == "expire":
         for lease_id in command.expire.ids:
             lease = _find(state, lease_id)
-            if lease is not None and lease.is_over(clock_ms(state)):
+            if lease is not None and lease.is_expired(clock_ms(state)):
                 yield from _end(state, lease_id)
                 state.end_command()  # each has a revision of its own
                 counts.revoked += 1
@@ -241,7 +241,7 @@ def _renew(state: Overlay, lease_id: int) -> int:
 
 def _write(state: Overlay, lease_id: int, ttl_s: int) -> None:
     """Restart the TTL of a lease."""
-    state.set_lease(lease_meta(lease_id), Lease.begun(ttl_s, clock_ms(state)).packed())
+    state.set_lease(lease_meta(lease_id), Lease.started(ttl_s, clock_ms(state)).packed())
 
 
 def _end(state: Overlay, lease_id: int) -> Sliced[None]:
@@ -312,7 +312,7 @@ class LeaseTable:
         if lease_id not in self._queued or lease.end_ms < self._queued[lease_id]:
             self._queue(lease_id, lease.end_ms)
 
-    def over(self, count_max: int) -> list[int]:
+    def expired(self, count_max: int) -> list[int]:
         """Return at most `count_max` expired leases. If there are more, take the newest and the oldest in
         equal parts: so a lease does not wait for a backlog of earlier ones, and none waits forever."""
         while self._expiries and self._expiries[0][0] <= self.clock_ms:

@@ -1,4 +1,4 @@
-"""Range: which keys, as of when, in what order, and how many of them.
+"""Executes Range requests: selects keys at a revision, and filters, sorts and limits them.
 
 The rules are those of etcd 3.5, including its quirks, since clients rely on them:
 
@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, TypeAlias
 
 from kvstore import accelerated
 from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE, TOO_MANY_REQUESTS
-from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.history import (
     COUNT_CHUNK,
     alive_at,
@@ -40,6 +39,7 @@ from kvstore.mvcc.keys import (
     unpack_header,
 )
 from kvstore.mvcc.pages import PageCache
+from kvstore.mvcc.response_limits import ResponseShare
 from kvstore.mvcc.scans import ALL, Scan, drained, in_slices
 from kvstore.mvcc.view import SnapshotView, View
 from kvstore.pb.kv_pb2 import KeyValue
@@ -69,13 +69,12 @@ class Budget:
 
     __slots__ = ("_left_bytes", "share")
 
-    def __init__(self, share: AnswerShare | None = None) -> None:
-        """`share`: see `range_over`."""
+    def __init__(self, share: ResponseShare | None = None) -> None:
         self._left_bytes = RESPONSE_BYTES_MAX
         self.share = share
 
     def charge(self, size_bytes: int) -> None:
-        """Raises RESPONSE_TOO_LARGE."""
+        """Deduct from the remaining size. Raises RESPONSE_TOO_LARGE."""
         self._left_bytes -= size_bytes
         if self._left_bytes < 0:
             raise RESPONSE_TOO_LARGE.error()
@@ -101,7 +100,7 @@ def range_over(
     view: View,
     request: RangeRequest,
     pages: PageCache | None = None,
-    share: AnswerShare | None = None,
+    share: ResponseShare | None = None,
     hidden: Span | None = None,
     page_bytes: int = 0,
 ) -> Sliced[RangeResult]:
@@ -214,7 +213,7 @@ def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache, n
 
 def _collect(
     candidates: Scan,
-    share: AnswerShare | None,
+    share: ResponseShare | None,
     page_bytes: int,
     fetch: int = ALL,
     headers_only: bool = False,

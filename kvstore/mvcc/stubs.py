@@ -37,7 +37,7 @@ def is_stub(record: bytes, value: bytes) -> bool:
 
 
 def make_stub(head: bytes, pointer: bytes) -> bytes:
-    """`head`: a record up to the end of its header."""
+    """Return the stub for a record, given its `head`: the record up to the end of its header."""
     return (head[0] | 0x80).to_bytes() + head[1:] + pointer
 
 

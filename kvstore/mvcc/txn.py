@@ -21,7 +21,6 @@ from kvstore.errors import (
     KEY_NOT_FOUND,
     LEASE_NOT_FOUND,
 )
-from kvstore.mvcc.answer_limits import AnswerShare
 from kvstore.mvcc.deletes import delete_keys, delete_range, tombstones_bytes
 from kvstore.mvcc.history import COUNT_CHUNK
 from kvstore.mvcc.keys import (
@@ -36,6 +35,7 @@ from kvstore.mvcc.keys import (
     unpack_header,
 )
 from kvstore.mvcc.ranges import ITEM_BYTES, Budget, RangeResult, fill_kv, fill_response, range_over
+from kvstore.mvcc.response_limits import ResponseShare
 from kvstore.mvcc.view import Overlay, View
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -47,7 +47,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.results import DELETED, NOTHING_THERE, PUT, PlainOutcome
+from kvstore.results import DELETED, NOT_FOUND, PUT, PlainOutcome
 from kvstore.slices import Sliced
 from kvstore.validation import is_known
 
@@ -110,17 +110,17 @@ def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
     before = state.base_revision
     if not all(_holds_for_key(state, compare) for compare in request.compare):
         return PlainOutcome(before, bytes([False]))
-    became = bytearray([True])
+    outcomes = bytearray([True])
     for op in request.success:
         if op.request_put.key:
             put(state, op.request_put)
-            became.append(PUT)
+            outcomes.append(PUT)
         elif state.head(LATEST + op.request_delete_range.key) is None:
-            became.append(NOTHING_THERE)
+            outcomes.append(NOT_FOUND)
         else:
             delete_keys(state, (op.request_delete_range.key,))
-            became.append(DELETED)
-    return PlainOutcome(before, bytes(became))
+            outcomes.append(DELETED)
+    return PlainOutcome(before, bytes(outcomes))
 
 
 def is_plain(request: TxnRequest) -> bool:
@@ -217,7 +217,7 @@ def value_reads(request: object) -> Iterator[RangeRequest]:
                 yield from value_reads(getattr(op, kind))
 
 
-def read_txn(view: View, request: TxnRequest, share: AnswerShare | None = None) -> Sliced[TxnResponse]:
+def read_txn(view: View, request: TxnRequest, share: ResponseShare | None = None) -> Sliced[TxnResponse]:
     """Answer a txn that only reads (`validation.is_read_only`) from `view`. `share`: as in `range_over`.
     Raises ApiError."""
     chosen = yield from _choose(view, request)

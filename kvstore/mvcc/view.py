@@ -203,7 +203,7 @@ class SnapshotView:
         known_keys: KnownKeys | None = None,
         released: Callable[[], None] | None = None,
     ) -> None:
-        """`released` is called when it is closed."""
+        """Pin the current state of `db`. `released` is called when it is closed."""
         self._known_keys = known_keys
         self._known_changes = 0 if known_keys is None else known_keys.changes
         # A long scan must not evict hot blocks from the cache.
@@ -446,7 +446,8 @@ class Overlay:
         known_keys: KnownKeys | None = None,
         exact_ranges: ExactRanges | None = None,
     ) -> None:
-        """`known_keys`: None to always read LevelDB. `exact_ranges`: where it may be used while it loads."""
+        """Start with no pending changes. `known_keys`: None to always read LevelDB. `exact_ranges`: where it
+        may be used while it loads."""
         self._exact_ranges = exact_ranges
         self.db = db
         self._has_values = True

@@ -78,7 +78,7 @@ class LostKey(NamedTuple):
 
 
 class LostRange(NamedTuple):
-    """It is unknown which keys existed in [start, end)."""
+    """A range [start, end) of which it is unknown which keys existed."""
 
     start: bytes
     end: bytes
@@ -110,7 +110,7 @@ class _DamagedStore(Store):
 
     @property
     def engine(self) -> Engine:
-        """Remains readable after the store has failed."""
+        """The storage engine, which remains readable after the store has failed."""
         return self._db
 
 
@@ -138,7 +138,7 @@ def salvage(
 
 def _check_not_restored(found: Inspection, work: str) -> None:
     """Raise StorageError if a state came from a backup. Its log would pass for a complete one."""
-    for number, slot in enumerate(_sources(found, has_log=False)):
+    for number, slot in enumerate(filter(None, _sources(found, has_log=False))):
         path = os.path.join(work, f"probe-{number}")
         with suppress(StateError, OSError), closing(_open_copy(slot, path, None)) as store:
             if store.base:
@@ -146,19 +146,19 @@ def _check_not_restored(found: Inspection, work: str) -> None:
         leveldb.wipe(path)
 
 
-def _sources(found: Inspection, *, has_log: bool) -> Iterator[str]:
-    """Yield the slots to start from, the best first. "" is the empty state, for a log that is complete."""
+def _sources(found: Inspection, *, has_log: bool) -> Iterator[str | None]:
+    """Yield the slots to start from, the best first. None is the empty state, for a log that is complete."""
     assert found.directory is not None, "the data directory is not initialized"
     path = found.directory.state_path
     if has_log and found.verdict is not Verdict.RECOVERING:  # else a state may have more than the log
-        yield ""
+        yield None
     active = None
     with suppress(StateError):
         active = slots.active_slot(path)
     yield from sorted(reversed(slots.complete_slots(path)), key=lambda slot: slot != active)
 
 
-def _open_copy(slot: str, path: str, base: bytes | None) -> _DamagedStore:
+def _open_copy(slot: str | None, path: str, base: bytes | None) -> _DamagedStore:
     os.mkdir(path, 0o700)
     if slot:
         slots.activate(copy := slots.copy_slot(slot, path))

@@ -37,11 +37,11 @@ class StoppedMember:
         link: Callable[[str, str], None] = os.link,
         salvages: bool = False,
     ) -> None:
-        """`found`: its data directory, in which no member runs. `base`: the backup that its cluster was
-        restored from. `work`: an empty scratch directory. `has_log`: False to ignore a damaged log, and use
-        only the state as of the last flush. `is_only_committed`: leave out what the member did not know to be
-        committed. `link`: see `copy_active`. `salvages`: keep only what is intact, without the history
-        (kvstore.offline.salvage).
+        """Copy the state, and replay the log onto the copy. `found`: its data directory, in which no member
+        runs. `base`: the backup that its cluster was restored from. `work`: an empty scratch directory.
+        `has_log`: False to ignore a damaged log, and use only the state as of the last flush.
+        `is_only_committed`: leave out what the member did not know to be committed. `link`: see
+        `copy_active`. `salvages`: keep only what is intact, without the history (kvstore.offline.salvage).
 
         Raises StateError, StorageError, OSError.
         """

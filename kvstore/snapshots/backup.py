@@ -364,7 +364,7 @@ class SnapshotVerifier:
     SnapshotUnusable and OSError."""
 
     def __init__(self, file: BinaryIO) -> None:
-        """`file`: the backup, opened separately from its writer."""
+        """Verify `file`, which is the backup, opened separately from its writer."""
         self._file = file
         self._reader: SnapshotReader | None = None
         self._chunks: Iterator[object] = iter(())

@@ -52,10 +52,11 @@ class _File(NamedTuple):
 
 
 class CheckpointSource:
-    """Implements raft's SnapshotSource. Use it on the thread that writes the state."""
+    """Sends the files of a state in chunks. Implements raft's SnapshotSource. Use it on the thread that
+    writes the state."""
 
     def __init__(self, engine: Engine, index: int, open_view: Callable[[], SnapshotView]) -> None:
-        """`index`: the applied index, up to which everything is written. Raises OSError."""
+        """Pin the files. `index`: the applied index, up to which everything is written. Raises OSError."""
         self.index = index
         self._slot = engine.name
         self._files: list[_File] = []
@@ -126,7 +127,7 @@ class CheckpointBuilder:
     """
 
     def __init__(self, slot: str, spare_bytes: Callable[[], float]) -> None:
-        """`spare_bytes` returns how much may be written to the disk."""
+        """Build in the empty `slot`. `spare_bytes` returns how much may be written to the disk."""
         self._slot = slot
         self._spare_bytes = spare_bytes
         self._left_bytes: int | None = None

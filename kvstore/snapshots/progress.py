@@ -1,4 +1,4 @@
-"""How long work on a backup reports its progress."""
+"""The progress callback of long-running work on a backup."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ OnProgress: TypeAlias = Callable[[str, float], None]
 
 
 def no_progress(stage: str, fraction: float) -> None:
-    """An `OnProgress` for work that nobody watches."""
+    """Ignore the progress. This is the default `OnProgress`."""

@@ -58,8 +58,8 @@ class Base(NamedTuple):
 
     @classmethod
     def of(cls, digest: bytes, bump_revision: int, *, mark_compacted: bool) -> Base:
-        """`mark_compacted` changes the state too. It goes into the digest, since the stored record has
-        no field for it."""
+        """Return the base for a restore with these options. `mark_compacted` changes the state too. It goes
+        into the digest, since the stored record has no field for it."""
         return cls(
             hashlib.sha256(digest + b"compacted").digest() if mark_compacted else digest, bump_revision
         )
@@ -152,7 +152,7 @@ def _renew_leases(db: Any, batch: Any) -> None:
     now_ms = clock_ms(db)
     with db.iterator(prefix=META_LEASE) as leases:
         for record, value in leases:
-            batch.put(record, Lease.begun(Lease.unpacked(value).ttl_s, now_ms).packed())
+            batch.put(record, Lease.started(Lease.unpacked(value).ttl_s, now_ms).packed())
 
 
 def _check(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgress) -> None:

@@ -59,7 +59,7 @@ class RecordBuilder:
     """
 
     def __init__(self, slot: str) -> None:
-        """Raises StateError."""
+        """Create a LevelDB in the empty `slot`. Raises StateError."""
         self._slot = slot
         self._checks = RecordChecks()
         self._chunks = ChunkDecoder()
@@ -135,7 +135,7 @@ def newest_puts(level_db: Any) -> NewestPuts:
 
 
 class StateSink:
-    """Implements raft's SnapshotSink."""
+    """Receives one snapshot. Implements raft's SnapshotSink."""
 
     def __init__(
         self,
@@ -144,14 +144,14 @@ class StateSink:
         newest: NewestPuts,
         diverged: Callable[[HistoriesDiverged], object],
         commit_failed: Callable[[Exception], None],
-        space_problem: Callable[[], str],
+        space_problem: Callable[[], str | None],
         spare_bytes: Callable[[], float],
     ) -> None:
         """Create a new slot in the state directory `path`.
 
         `base`: the backup that the state must have been restored from. `newest`: the result of `newest_puts`
         for the current state. `diverged` is called if the received state lacks one of those puts, and
-        `commit_failed` if it is unknown which state a restart would find. `space_problem` returns "" if the
+        `commit_failed` if it is unknown which state a restart would find. `space_problem` returns None if the
         disk has more space than the member itself needs, and `spare_bytes` how much more. Raises OSError.
         """
         self._path = path

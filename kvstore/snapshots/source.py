@@ -53,7 +53,8 @@ class _Chunks:
 
 
 class StateSource:
-    """Implements raft's SnapshotSource. Use it on the loop's thread."""
+    """Sends the records of a state in chunks. Implements raft's SnapshotSource. Use it on the loop's
+    thread."""
 
     def __init__(
         self,

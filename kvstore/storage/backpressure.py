@@ -43,7 +43,7 @@ FLUSH_FREE_SHARE = 64
 """A flush creates a table, and LevelDB compacts a dozen of them at once, also at startup. It rewrites all of
 them before it removes any. So a flush is limited to the free disk space divided by this."""
 FLUSH_BYTES_MIN = 1024 * 1024
-"""Less is not worth a sync."""
+"""The lower bound of that limit. A smaller flush is not worth a sync."""
 
 
 def flush_pressure(unflushed_bytes: int, flush_bytes: int) -> float:
@@ -51,7 +51,8 @@ def flush_pressure(unflushed_bytes: int, flush_bytes: int) -> float:
 
 
 def merge_pressure(level0_tables: int) -> float:
-    """This stays below 1: if merges have failed, only a further write finds out."""
+    """Return the pressure from level-0 tables. It stays below 1, since only a further write reveals that
+    merges have failed."""
     excess = min(level0_tables, LEVEL0_TABLES_MAX) - LEVEL0_TABLES_USUAL
     return excess / (LEVEL0_TABLES_MAX + 1 - LEVEL0_TABLES_USUAL)
 
@@ -98,7 +99,7 @@ class FlushBudget:
     """
 
     def __init__(self, path: str, bytes_max: int) -> None:
-        """`path` is on the disk of the state."""
+        """Limit a flush to `bytes_max`, or less if the disk that holds `path` is nearly full."""
         self._path = path
         self._bytes_max = bytes_max
         self.limit_bytes = self._limit_for_free_space()

@@ -104,8 +104,8 @@ class Collector:
         flush: Callable[[], None],
         is_swept: Callable[[], bool],
     ) -> None:
-        """`flush` is called in one of `threads`. `is_swept`: whether the sweeper has nothing left to do.
-        Until then, values may look live that are about to be removed."""
+        """Collect the garbage of `engine`. `flush` is called in one of `threads`. `is_swept`: whether the
+        sweeper has nothing left to do. Until then, values may look live that are about to be removed."""
         self._engine = engine
         self._files = engine.files
         self._threads = threads
@@ -157,7 +157,8 @@ class Collector:
                 await self._remove_unpinned()
 
     def is_due(self) -> bool:
-        """Call this periodically: a collection also becomes due by waiting."""
+        """Return whether a collection is due. Call this periodically, since one also becomes due as time
+        passes."""
         is_pinned = self._is_interrupted and bool(self._removable)
         if self.garbage_bytes - self._kept_bytes > self.room_bytes and self.can_free_space and not is_pinned:
             return True
@@ -239,7 +240,7 @@ class Collector:
         return True
 
     async def _retire(self, cuts: Mapping[int, int]) -> None:
-        """Give up each file from an offset on."""
+        """Retire each file from an offset on."""
         if cuts:
             freed_bytes = sum(self._files.sizes[number] - cut for number, cut in cuts.items())
             self.garbage_bytes = max(self.garbage_bytes - freed_bytes, 0)

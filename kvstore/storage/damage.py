@@ -96,9 +96,9 @@ class Damage:
         """The value that the next command needs. Nothing is applied meanwhile."""
         self.requested: ValueId | None = None
         """The latest damaged value that a request has needed."""
-        self.in_tables = ""
+        self.table_corruption: str | None = None
         """The corruption that the scrub has found in LevelDB's tables, and no request has met yet."""
-        self.is_in_the_way = False
+        self.blocks_snapshot = False
         """Whether a snapshot does not fit beside the corrupt state that was set aside. Set in a thread."""
         self.wake_repair: Callable[[], object] | None = None
         """Called, from any thread, when there is something to repair. None if nothing repairs this state."""
@@ -128,9 +128,9 @@ class Damage:
             self.wake()
 
     def add_table(self, error: Exception) -> None:
-        if not self.in_tables:
-            self.in_tables = reason_of(error)
-            logger.error("the scrub has found a corrupt table in the state: %s", self.in_tables)
+        if not self.table_corruption:
+            self.table_corruption = reason_of(error)
+            logger.error("the scrub has found a corrupt table in the state: %s", self.table_corruption)
             self.wake()
 
     def wake(self) -> None:
@@ -153,7 +153,7 @@ class Damage:
     def clear(self) -> None:
         """Forget the damage of a state that was replaced."""
         self.values.clear()
-        self.in_tables, self.is_in_the_way, self._listed_bytes = "", False, 0
+        self.table_corruption, self.blocks_snapshot, self._listed_bytes = None, False, 0
         self._changed.set()
 
     def status_lines(self) -> Iterator[str]:
@@ -163,7 +163,7 @@ class Damage:
             yield f"damaged state: it applies no writes, for lack of the value of revision {revision}"
         if self.values:
             yield f"damaged state: values that cannot be read, and are not repaired yet: {len(self.values)}"
-        if self.in_tables:
+        if self.table_corruption:
             yield "damaged state: a table is corrupt, and the member exits when a request needs it"
 
     async def wait_repaired(self, value: ValueId, end_s: float) -> bool:

@@ -50,7 +50,7 @@ class RemovedRange:
         self.is_rest = False
 
     def add(self, records: list[bytes], value_bytes: int) -> None:
-        """`records` must be sorted."""
+        """Extend the range by `records`, which must be sorted."""
         marker_bytes = sum(map(len, records))
         self.low, self.high = min(self.low, records[0]), max(self.high, records[-1])
         self.count += len(records)

@@ -34,7 +34,8 @@ class Engine:
     and one at a time may flush. Methods raise plyvel.Error."""
 
     def __init__(self, raw: Any, files: ValueFiles, memtable_bytes_max: int) -> None:
-        """`memtable_bytes_max`: the size above which the LevelDB `raw` flushes on its own."""
+        """Take ownership of `raw` and `files`. `memtable_bytes_max`: the size above which the LevelDB `raw`
+        flushes on its own."""
         self.raw = raw
         """LevelDB itself, whose records may be stubs. Only for reading."""
         self.files = files
@@ -64,7 +65,8 @@ class Engine:
 
     @property
     def has_value_files(self) -> bool:
-        """Only a hint that there are stubs: a damaged state may have lost its files."""
+        """Whether any value files exist. This is only a hint that there are stubs: a damaged state may have
+        lost its files."""
         return bool(self.files.sizes)
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class StateError(Exception):
-    """The state on this member's disk cannot be used. Clients never see this: the member stops."""
+    """The state on this member's disk cannot be used."""
 
 
 class StateCorrupt(StateError):

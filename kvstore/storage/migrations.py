@@ -234,7 +234,8 @@ class Progress:
     """Logs the progress of a pass over some families of records, and stops it on demand."""
 
     def __init__(self, level_db: Any, families: Sequence[bytes], should_stop: Callable[[], bool]) -> None:
-        """`families`: the first byte of each, in the order of the work. `should_stop` is asked often."""
+        """Start timing a pass. `families`: the first byte of each, in the order of the work. `should_stop` is
+        asked often."""
         self._level_db = level_db
         self._families = families
         self._should_stop = should_stop

@@ -1,4 +1,4 @@
-"""The states beside the current one, until they are removed.
+"""Tracks and removes the states that the current one has superseded.
 
 A *replaced* state was the current one until a snapshot arrived. When its last read has finished, a thread
 closes and removes it. A *retained* state was found at the start, and may be the only copy of some data. It
@@ -75,7 +75,7 @@ class OldStates:
         self._retained.discard(slot)
 
     def remove_retained(self) -> None:
-        """Blocking; may be called from any thread."""
+        """Remove the retained states. Blocking; may be called from any thread."""
         with self._retained_lock:
             for slot in sorted(self._retained):
                 logger.info("removing %s, an earlier state that is no longer needed", slot)

@@ -1,4 +1,4 @@
-"""How much of the event loop's time the sweeper takes.
+"""Paces the sweeper, to limit its share of the event loop's time.
 
 The sweeper works in *turns* of one or more slices, and pauses after each.
 
@@ -26,10 +26,9 @@ TURN_SLICES_MAX = 16
 
 
 class SweepPace:
-    """Times are those of `time.perf_counter`."""
+    """Decides the lengths of the sweeper's turns and pauses. Times are those of `time.perf_counter`."""
 
     def __init__(self, activity: Callable[[], int]) -> None:
-        """`activity`: see `Idleness`."""
         self.idleness = Idleness(activity)
         self._due_s: float | None = None
         """When the pause ends; None if the next turn follows none."""

@@ -116,9 +116,9 @@ class Sweeper:
         sync: Callable[[], None],
         failed: Callable[[Exception], object],
     ) -> None:
-        """`state` returns the sweep cursor and the compact revision. `is_done`: whether nothing is left to
-        do. `activity` changes while clients are served. `sync` makes all writes durable, from any thread.
-        `failed` is called with any error."""
+        """Create a sweeper that has not started yet. `state` returns the sweep cursor and the compact
+        revision. `is_done`: whether nothing is left to do. `activity` changes while clients are served.
+        `sync` makes all writes durable, from any thread. `failed` is called with any error."""
         self._db = db
         self._state = state
         self._range_tombstones = range_tombstones
@@ -278,7 +278,7 @@ class Sweeper:
             return 0.0
         return history_share(self._db, swept, swept_end(compact_revision))
 
-    def note_space(self, *, is_short: bool, room_bytes: float) -> None:
+    def report_space(self, *, is_short: bool, room_bytes: float) -> None:
         """Keep the garbage below `room_bytes`, by which the state may still grow. While space `is_short`,
         there is no room. Call this periodically."""
         begins = is_short and not self._is_space_short
@@ -501,7 +501,7 @@ class Sweeper:
         return self._removed_bytes > table_bytes // RECLAIM_SHARE_SHORT
 
     def _merged(self, done: asyncio.Future[int | None]) -> None:
-        """`done` has the bytes that were freed, if any."""
+        """Resume after a LevelDB compaction. `done` has the bytes that were freed, if any."""
         self._is_merging = self._is_suspended = False
         if not self._check_result(done):
             return

@@ -1,4 +1,4 @@
-"""How much space a state needs, as opposed to how much it takes on the disk.
+"""Measures and estimates the disk usage of a state, with and without its garbage.
 
 *Garbage* is what the background work frees without any command: compacted history that is not swept yet, and
 what sweeps have left in LevelDB's tables and in the value files. The collector knows the last exactly. Tables

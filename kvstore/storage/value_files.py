@@ -66,7 +66,8 @@ class Pin:
 
 
 class ValueFiles:
-    """One thread appends, seals and retires. Any thread may read, sync and remove."""
+    """The value files of one state. One thread appends, seals and retires. Any thread may read, sync and
+    remove."""
 
     def __init__(self, slot: str) -> None:
         """Find the files in `slot`. Raises OSError."""
@@ -84,7 +85,7 @@ class ValueFiles:
         self.appended_bytes = self._synced_bytes = 0
         self._synced_name = self._newest
         """The newest file whose directory entry needs no sync."""
-        self._failure = ""
+        self._failure: str | None = None
         self._writers: dict[int, int] = {}
         self._readers: dict[int, int] = {}
         self._is_closed = False

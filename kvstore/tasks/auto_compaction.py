@@ -94,8 +94,8 @@ class AutoCompactor:
         sleep: Callable[[float], Awaitable[object]],
         timeout_s: float,
     ) -> None:
-        """`revision` returns the store's revision. `now_s` and `sleep` are a monotonic clock. `timeout_s` is
-        the timeout of a proposal."""
+        """Choose the policy for `settings`. `revision` returns the store's revision. `now_s` and `sleep` are
+        a monotonic clock. `timeout_s` is the timeout of a proposal."""
         self._replica = replica
         self._revision = revision
         self._now_s = now_s

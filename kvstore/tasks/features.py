@@ -1,4 +1,4 @@
-"""Switches on what all members support: further kinds of commands, and the newest storage format.
+"""Enables the features that all members support: further kinds of commands, and the newest storage format.
 
 Every member runs this task, and any may take a step. Each step is idempotent, and none is ever undone.
 
@@ -45,11 +45,12 @@ ESTIMATE_INTERVAL_S: Final = 3600.0
 SHRUNK_SHARE: Final = 0.9
 """A state that did not fit is estimated sooner once it has shrunk to this fraction of its size."""
 GROWN_SHARE: Final = RECOVERED_SHARE / 2
-"""So is one that did fit, once this fraction of its estimate has been written. That is within the margin."""
+"""A state that did fit is estimated again once this fraction of its estimate has been written. That is within
+the safety margin."""
 
 
 class Features:
-    """One member's part in switching features on."""
+    """Enables features from one member."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
@@ -61,14 +62,14 @@ class Features:
         self._has_warned = False
 
     async def run(self) -> None:
-        """Return when everything is switched on. Run it after `publish_member`. Raises Stopping."""
+        """Return when all features are enabled. Run it after `publish_member`. Raises Stopping."""
         while True:
             if await self.advance():
                 return
             await asyncio.sleep(POLL_S)
 
     async def advance(self) -> bool:
-        """Switch on what can be switched on now. Return whether nothing is left. Raises Stopping."""
+        """Enable the features that can be enabled now. Return whether all are. Raises Stopping."""
         try:
             # A new cluster gets its format first, before clients write. An estimate may take minutes.
             if self._store.revision <= 1:
@@ -126,20 +127,27 @@ class Features:
             return store.usage().in_use_bytes < SHRUNK_SHARE * last.size_bytes
         return store.written_bytes - self._written_bytes > GROWN_SHARE * last.upgraded_bytes
 
-    def _obstacle(self, estimate: Estimate) -> str:
-        return obstacle(estimate, self._context.settings.quota_backend_bytes, self._context.room.own_bytes)
+    def _obstacle(self, estimate: Estimate) -> str | None:
+        return obstacle(
+            estimate,
+            self._context.settings.quota_backend_bytes,
+            self._context.disk_admission.own_headroom_bytes,
+        )
 
     def _fits_here(self, estimate: Estimate) -> bool:
-        """Judge by this member's limits, and record the verdict for its status and for the other members."""
-        found = self._obstacle(estimate)
-        self._store.format_obstacle = found
-        if found and not self._has_warned:
+        """Check the estimate against this member's limits, and record the result for its status and for the
+        other members."""
+        problem = self._obstacle(estimate)
+        self._store.format_obstacle = problem
+        self._store.fits_newest_format = problem is None
+        if problem and not self._has_warned:
             self._has_warned = True
-            logger.warning("the cluster keeps its old storage format: %s", found)
-        return not found
+            logger.warning("the cluster keeps its old storage format: %s", problem)
+        return not problem
 
     async def _fits_elsewhere(self) -> bool:
-        """Raises QueryFailed while a member is down."""
+        """Ask the other members whether they have space for the newest format. Raises QueryFailed while one
+        is down."""
         replica, asked = self._replica, [queries.FITS_NEWEST_FORMAT]
         for member in started_members(self._context):
             if member != replica.node_id:
@@ -148,22 +156,22 @@ class Features:
         return True
 
 
-def obstacle(estimate: Estimate, quota_bytes: int, room_bytes: float) -> str:
-    """Return why a member has no space for the newest format, and what to do; "" if it has. `room_bytes` is
+def obstacle(estimate: Estimate, quota_bytes: int, room_bytes: float) -> str | None:
+    """Return why a member has no space for the newest format, and what to do; None if it has. `room_bytes` is
     the free space on its disk above the reserve."""
-    cures = []
+    remedies = []
     # The margin is that by which a member must be below its quota to accept writes again.
     needed_quota_bytes = math.ceil(estimate.upgraded_bytes / (1 - RECOVERED_SHARE))
     if 0 < quota_bytes < needed_quota_bytes:
-        cures.append(f"raise --quota-backend-bytes from {quota_bytes} to at least {needed_quota_bytes}")
+        remedies.append(f"raise --quota-backend-bytes from {quota_bytes} to at least {needed_quota_bytes}")
     growth_bytes = estimate.upgraded_bytes - estimate.size_bytes
     if growth_bytes > max(room_bytes, 0):
-        cures.append(f"free {_megabytes(growth_bytes - room_bytes)} on its disk")
-    if not cures:
-        return ""
+        remedies.append(f"free {_megabytes(growth_bytes - room_bytes)} on its disk")
+    if not remedies:
+        return None
     return (
         f"this member's state of {_megabytes(estimate.size_bytes)} would take about "
-        f"{_megabytes(estimate.upgraded_bytes)} in the new format. What to do: {' and '.join(cures)}, or "
+        f"{_megabytes(estimate.upgraded_bytes)} in the new format. What to do: {' and '.join(remedies)}, or "
         "delete keys and compact"
     )
 

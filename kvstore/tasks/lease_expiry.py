@@ -6,7 +6,7 @@ lease clock.
 Leases that expire together
     They are revoked in rounds, each of which begins when the last one is applied. That leaves room for other
     writes. The lease clock goes on meanwhile, and each round includes the leases that have expired last
-    (`LeaseTable.over`). Among distant members a round is mostly idle, so it grows (`next_window`).
+    (`LeaseTable.expired`). Among distant members a round is mostly idle, so it grows (`next_window`).
 
 Locks after an outage
     The lease clock stops during an outage, since a client that does not track its lease's TTL keeps working.
@@ -115,7 +115,7 @@ class LeaseExpiry:
         now_s: Callable[[], float],
         sleep: Callable[[float], Awaitable[object]],
     ) -> None:
-        """`now_s`, `sleep`: a monotonic clock."""
+        """Measure time with `now_s` and `sleep`, which must use one monotonic clock."""
         self._context = context
         self._now_s = now_s
         self._sleep = sleep
@@ -192,11 +192,13 @@ class LeaseExpiry:
         replica, window, commit_s = self._context.replica, 1, self._commit_s
         # While a command is in flight, this member may be deposed, and its state replaced.
         while replica.leader == replica.node_id:
-            over = self._context.store.leases.over(window * LEASES_AT_ONCE_MAX)
-            if not over:
+            expired = self._context.store.leases.expired(window * LEASES_AT_ONCE_MAX)
+            if not expired:
                 break
             began_s = self._now_s()
-            parts = (over[at : at + LEASES_AT_ONCE_MAX] for at in range(0, len(over), LEASES_AT_ONCE_MAX))
+            parts = (
+                expired[at : at + LEASES_AT_ONCE_MAX] for at in range(0, len(expired), LEASES_AT_ONCE_MAX)
+            )
             await asyncio.gather(*(self._propose(LeaseCommand(expire=Leases(ids=ids))) for ids in parts))
             commit_s = min(commit_s, self._commit_s)  # a later advance may have waited for a round
             window = next_window(window, self._now_s() - began_s, commit_s)

@@ -1,30 +1,28 @@
-"""Refuses writes that add to the state while a majority has no space for them.
+"""Monitors disk space, and refuses writes that grow the state while a majority has no space for them.
 
-They are refused before they are proposed, never while they are applied: every member that runs applies what
-is committed, or the states would differ.
+Writes are refused before they are proposed, never when they are applied: every running member must apply what
+is committed, or the states would diverge.
 
-    measured    by each member: the free space on its disk, and the size of its state
-    published   by a member when it becomes short of space, and when it no longer is. While its disk space is
-                low, it also publishes how much is left
-    refused     by every member while it is short itself, or is connected to one that is. A member that is
-                down fills no disk, and must not keep the others from writing. Before that, requests
-                reserve space, so that those in flight fit (kvstore.server.requests.disk_admission)
+The *reserve* is disk space that is kept free, and *room* is the free space above it. The reserve is for
+background work (LevelDB's compactions, the next log segment) and for the writes that are never refused:
+deletes, compactions, and transactions of the coordinator that have begun.
 
-A disk has one threshold, the reserve. The last requests before it may overshoot it a little. If they had to
-fit above it, they would be refused while no member is short, and none would ever become so.
+Each member measures its free disk space and the size of its state. It publishes the start and the end of a
+shortage through the log, and also its room while that is low. A member refuses writes while it or a connected
+member has a shortage. One that is down is ignored, since it must not block the others. Before a shortage,
+requests reserve space so that all those in flight fit (kvstore.server.requests.disk_admission).
 
-A member whose disk is much fuller than those of a majority of the voters holds up nothing: it publishes its
-room in a field that limits no write. Once it is short, it publishes that in the same way, and then *stops
-serving* (ADR 0043). The log orders these records, so a majority never stops serving.
+The last requests before a shortage may overshoot into the reserve a little. If they had to fit above it, they
+would be refused although no member is short, and no shortage would ever be reported.
 
-Garbage refuses no write (ADR 0039). The store learns how much room is left, and collects accordingly. The
-quota counts only what is in use. On a disk, writes wait for the collection (disk_admission.py), and no
-shortage begins meanwhile. But no write waits for a member that can stop serving. So that one does so all the
-same, once half of its reserve is gone.
+A member whose disk is much fuller than those of a majority of the voters does not block writes: it publishes
+its room in a separate field. Once it is short, it publishes that too, and then *steps aside*: it stops
+serving (ADR 0043). The log orders these records, so a majority never steps aside.
 
-Whatever frees space continues: deletes, compactions, and transactions of the coordinator that have begun.
-These and the background work (LevelDB's compactions, the next log segment) need space themselves. The
-*reserve*, an amount of disk space that is kept free, provides it. *Room* is the free space above the reserve.
+Garbage does not cause refusals (ADR 0039). The store is told the remaining room, and collects accordingly.
+The quota counts only what is in use. On a full disk, writes wait for the collection, and no shortage begins
+meanwhile. The exception is a member that can step aside: writes never wait for it, so it steps aside once
+half of its reserve is used, even while it is collecting.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from typing import Final, NamedTuple
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, Limit, Shortage, reason
+from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, DiskLimit, Shortage, describe_shortage
 from kvstore.server.services.published import change_published
 from kvstore.storage.errors import StateError
 from kvstore.storage.usage import Usage
@@ -51,7 +49,7 @@ MEASURE_INTERVAL_S: Final = 0.25
 PUBLISH_BACKOFF_S: Final = 1.0
 """The backoff after a failed attempt to publish."""
 
-LITTLE_ROOM_BYTES: Final = 1024 * 1024 * 1024
+LOW_ROOM_BYTES: Final = 1024 * 1024 * 1024
 """With less than this above the reserve, requests must reserve space. Three members may each have 64 MiB of
 them in flight (NodeConfig.proposals_waiting_bytes_max), which take five times that on every disk."""
 
@@ -61,8 +59,8 @@ it. Another member's estimate may fall twice as fast: its batches merge fewer ov
 
 TIGHT_RESERVES: Final = 1.5
 """With less free space than this many times the reserve, the disk counts as nearly full. It stops counting so
-above `ROOMY_RESERVES` times the reserve."""
-ROOMY_RESERVES: Final = 2.0
+above `RECOVERED_RESERVES` times the reserve."""
+RECOVERED_RESERVES: Final = 2.0
 CRITICAL_RESERVES: Final = 0.5
 """With less free space than this fraction of the reserve, no reader may pin deleted data on the disk."""
 
@@ -71,7 +69,7 @@ OVERSHOOT_RESERVES: Final = 0.125
 that is enough for the largest request of each of six members."""
 
 NO_ROOM: Final = 1
-"""The room of a member that is short. 0 would mean plenty."""
+"""The room that a member with a shortage publishes. 0 would mean unlimited."""
 
 RECOVERED_SHARE: Final = 0.1
 """Hysteresis: the fraction by which a member must be back within a limit before writes are accepted again. It
@@ -95,7 +93,7 @@ class SpaceLimits(NamedTuple):
 
     def is_tight(self, space: Space, *, before: bool) -> bool:
         """Whether the disk is nearly full. `before` is the previous result."""
-        return space.free_bytes < self.reserve_bytes * (ROOMY_RESERVES if before else TIGHT_RESERVES)
+        return space.free_bytes < self.reserve_bytes * (RECOVERED_RESERVES if before else TIGHT_RESERVES)
 
     @property
     def overshoot_bytes(self) -> int:
@@ -103,13 +101,13 @@ class SpaceLimits(NamedTuple):
         return int(OVERSHOOT_RESERVES * self.reserve_bytes)
 
     def room_bytes(self, space: Space, *, before: int) -> int:
-        """Return how much requests may add to the disk, at least 1; 0 if that is plenty. While the reserve is
-        whole, that includes the overshoot. `before` is the previous result."""
+        """Return how much requests may add to the disk, at least 1; 0 if no limit is needed. While the
+        reserve is intact, that includes the overshoot. `before` is the previous result."""
         room_bytes = space.free_bytes - self.reserve_bytes
         if room_bytes >= 0:
             room_bytes += self.overshoot_bytes
-        plenty_bytes = LITTLE_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
-        return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < plenty_bytes else 0
+        threshold_bytes = LOW_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
+        return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < threshold_bytes else 0
 
     def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
         """Whether a member with this much room should stop serving rather than hold up writes. `others`: the
@@ -135,9 +133,9 @@ class SpaceLimits(NamedTuple):
         return Shortage.NONE
 
     def discount_garbage(self, space: Space, usage: Usage, before: Shortage) -> Space:
-        """Return the `space` by which a shortage is judged. What the background work may yet free keeps a
-        shortage from beginning, but ends none: that would flap. Only history that is clearly superseded ends
-        one of the quota, since its sweep can take minutes."""
+        """Return `space` as if the garbage were collected. Garbage that may yet be freed prevents a shortage
+        from beginning, but does not end one, which would flap. Only compacted history ends a shortage of the
+        quota, since sweeping it can take minutes."""
         free_bytes, state_bytes = space.free_bytes, usage.in_use_bytes
         if before is not Shortage.DISK and usage.can_free_space:
             free_bytes = max(free_bytes, self.reserve_bytes)
@@ -145,7 +143,7 @@ class SpaceLimits(NamedTuple):
         return Space(free_bytes, space.state_bytes or state_bytes)
 
 
-class SpaceWatch:
+class SpaceMonitor:
     """Monitors this member's disk space, publishes shortages, and tracks those of the other members."""
 
     def __init__(
@@ -153,31 +151,31 @@ class SpaceWatch:
         context: ApiContext,
         limits: SpaceLimits,
         measure: Callable[[], Space],
-        make_way: Callable[[bool], None] = lambda is_tight: None,
+        on_measured: Callable[[bool], None] = lambda is_tight: None,
         step_aside: Callable[[], None] | None = None,
     ) -> None:
-        """`measure` is called in a thread, since it may block on the disk. It may raise OSError. `make_way`
-        is called after each measurement: with True while the disk is nearly full, to delete expendable files
-        before writes are refused, and otherwise with False. `step_aside` must stop this member soon. Without
-        it, a full disk here makes all members refuse writes."""
+        """Attach to `context`. `measure` is called in a thread, since it may block on the disk. It may raise
+        OSError. `on_measured` is called after each measurement: with True while the disk is nearly full, to
+        delete expendable files before writes are refused, and otherwise with False. `step_aside` must stop
+        this member soon. Without it, a full disk here makes all members refuse writes."""
         self._context = context
         self._limits = limits
         self._measure = measure
-        self._make_way = make_way
+        self._on_measured = on_measured
         self._step_aside = step_aside
         self._steps_aside = False
         """Whether this member would stop serving, rather than hold up writes."""
         self._is_tight = False
         self._is_critical = False
-        self._own = Shortage.NONE
-        self._room = Limit(0, 0)
-        """The room of this member. 0 bytes means that there is plenty."""
+        self._shortage = Shortage.NONE
+        self._limit = DiskLimit(0, 0)
+        """The room of this member. 0 bytes means that no limit is needed."""
         self._usage = Usage()
         self._growth_bytes = math.inf
         """How much the state may grow before it reaches the quota, or a request may not fit on the disk."""
         self._is_below_reserve = False
         self._table_file_bytes = 0
-        self._measure_failed = ""
+        self._last_error: str | None = None
         context.update_shortages = self._update_shortages
 
     async def run(self) -> None:
@@ -187,12 +185,12 @@ class SpaceWatch:
             tasks.create_task(self.keep_publishing())
 
     async def keep_measuring(self) -> None:
-        """Do the first half of `run`, which needs no leader."""
+        """Measure periodically. Unlike publishing, this needs no leader."""
         while True:
-            await self.look()
+            await self.check()
             await asyncio.sleep(MEASURE_INTERVAL_S)
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Measure this member's space, and update which members are short of it."""
         context = self._context
         written_bytes = context.store.written_bytes  # what is written from here on may not be measured
@@ -201,16 +199,16 @@ class SpaceWatch:
             space = await asyncio.to_thread(self._measure)
             if not usage.can_free_space and await self._is_merging(space, usage):
                 usage = usage._replace(can_free_space=True)
-            self._judge(space, usage, written_bytes)
-            self._make_way(self._is_tight)
-            self._measure_failed = ""
+            self._evaluate(space, usage, written_bytes)
+            self._on_measured(self._is_tight)
+            self._last_error = None
         except OSError as error:
-            if str(error) != self._measure_failed:
+            if str(error) != self._last_error:
                 logger.warning("cannot tell how much space there is: %s", error)
-            self._measure_failed = str(error)
+            self._last_error = str(error)
         self._steps_aside = self._can_step_aside(self._published())
-        context.store.note_space(
-            is_short=bool(self._own) or self._is_below_reserve,
+        context.store.report_space(
+            is_short=bool(self._shortage) or self._is_below_reserve,
             is_critical=self._is_critical,
             room_bytes=self._growth_bytes,
         )
@@ -221,10 +219,12 @@ class SpaceWatch:
     def _update_shortages(self) -> None:
         """Refuse or admit writes, by this member's last measurement and what the others have published."""
         context, published = self._context, self._published()
-        short, rooms = self._found(published), self._rooms(published)
-        context.room.update(list(rooms.values()), is_short=bool(short))
+        short, rooms = self._shortages(published), self._disk_limits(published)
+        context.disk_admission.update(list(rooms.values()), is_short=bool(short))
         found = short or {
-            member: Shortage.LARGE_REQUEST for member, room in rooms.items() if context.room.has_refused(room)
+            member: Shortage.LARGE_REQUEST
+            for member, room in rooms.items()
+            if context.disk_admission.has_refused(room)
         }
         if _consequence(found) != _consequence(context.shortages):
             _log_shortages(found)
@@ -244,7 +244,7 @@ class SpaceWatch:
         self._table_file_bytes = await asyncio.to_thread(self._context.store.table_file_bytes)
         return self._table_file_bytes not in (before, usage.table_bytes)
 
-    def _judge(self, space: Space, usage: Usage, written_bytes: int) -> None:
+    def _evaluate(self, space: Space, usage: Usage, written_bytes: int) -> None:
         limits = self._limits
         self._is_tight = limits.is_tight(space, before=self._is_tight)
         self._is_below_reserve = space.free_bytes < limits.reserve_bytes
@@ -255,77 +255,83 @@ class SpaceWatch:
             # It was within its quota before the restart, so assume that any excess is garbage.
             usage = usage._replace(pending_bytes=usage.pending_bytes + usage.unscanned_bytes)
         self._usage = usage
-        self._own = limits.shortage(limits.discount_garbage(space, usage, self._own), self._own)
-        self._context.room.own_bytes = space.free_bytes - limits.reserve_bytes
-        spare_bytes = self._context.room.own_bytes - self._request_bytes
+        self._shortage = limits.shortage(
+            limits.discount_garbage(space, usage, self._shortage), self._shortage
+        )
+        self._context.disk_admission.own_headroom_bytes = space.free_bytes - limits.reserve_bytes
+        spare_bytes = self._context.disk_admission.own_headroom_bytes - self._request_bytes
         quota_bytes = limits.quota_bytes - usage.size_bytes if limits.quota_bytes else math.inf
         self._growth_bytes = min(spare_bytes, quota_bytes)
-        room_bytes = limits.room_bytes(space, before=self._room.room_bytes)
-        self._room = Limit(room_bytes, written_bytes, is_collecting=usage.can_free_space and spare_bytes <= 0)
+        room_bytes = limits.room_bytes(space, before=self._limit.headroom_bytes)
+        self._limit = DiskLimit(
+            room_bytes, written_bytes, is_collecting=usage.can_free_space and spare_bytes <= 0
+        )
 
     def _has_published(self, shortage: Shortage) -> bool:
         own = self._all_published().get(self._context.replica.node_id)
         return own is not None and own.shortage == shortage
 
     def _can_step_aside(self, published: Sequence[PublishRequest]) -> bool:
-        if self._step_aside is None or not self._room.room_bytes:
+        if self._step_aside is None or not self._limit.headroom_bytes:
             return False
         members, written_bytes = self._context.replica.members, self._context.store.written_bytes
         voters = {member for member, info in members.items() if not info.is_learner}
         limits = [
-            self._published_room(each) for each in published if each.member_id in voters and not each.shortage
+            self._published_limit(each)
+            for each in published
+            if each.member_id in voters and not each.shortage
         ]
-        rooms = [each.left_bytes(written_bytes) if each.room_bytes else math.inf for each in limits]
+        rooms = [each.remaining_bytes(written_bytes) if each.headroom_bytes else math.inf for each in limits]
         # Members collect at different times, which must not make equal disks look unequal.
-        garbage_bytes = self._usage.garbage_bytes if self._usage.can_free_space and not self._own else 0
-        room_bytes = max(self._room.room_bytes, self._limits.overshoot_bytes)  # as in the others' rooms
+        garbage_bytes = self._usage.garbage_bytes if self._usage.can_free_space and not self._shortage else 0
+        room_bytes = max(self._limit.headroom_bytes, self._limits.overshoot_bytes)  # as in the others' rooms
         return self._limits.can_step_aside(room_bytes + garbage_bytes, rooms, len(voters))
 
     def _is_time_to_step_aside(self) -> bool:
         """Whether this member is short, can stop serving, and has said so in the log."""
-        if not (self._own is Shortage.DISK and self._steps_aside):
+        if not (self._shortage is Shortage.DISK and self._steps_aside):
             return False
         own = self._all_published().get(self._context.replica.node_id)
         return own is not None and own.room_until_aside_bytes == NO_ROOM
 
     @property
-    def _own_shortage(self) -> Shortage:
+    def _blocking_shortage(self) -> Shortage:
         """The shortage of this member for which writes are refused."""
-        return Shortage.NONE if self._steps_aside and self._own is Shortage.DISK else self._own
+        return Shortage.NONE if self._steps_aside and self._shortage is Shortage.DISK else self._shortage
 
     @property
-    def _own_room_bytes(self) -> int:
+    def _limiting_room_bytes(self) -> int:
         """The room of this member that limits writes; 0 if it does not."""
-        return 0 if self._steps_aside else self._room.room_bytes
+        return 0 if self._steps_aside else self._limit.headroom_bytes
 
     @property
     def _is_collecting(self) -> bool:
         """Whether writes should wait for this member's garbage collection."""
-        return bool(self._own_room_bytes) and self._room.is_collecting
+        return bool(self._limiting_room_bytes) and self._limit.is_collecting
 
     @property
     def _room_until_aside_bytes(self) -> int:
         """The room of this member if it limits no write; otherwise 0."""
         if not self._steps_aside:
             return 0
-        return NO_ROOM if self._own is Shortage.DISK else self._room.room_bytes
+        return NO_ROOM if self._shortage is Shortage.DISK else self._limit.headroom_bytes
 
-    def _found(self, published: Sequence[PublishRequest]) -> Mapping[int, int]:
+    def _shortages(self, published: Sequence[PublishRequest]) -> Mapping[int, int]:
         found = {each.member_id: each.shortage for each in published if each.shortage}
-        if self._own_shortage:
-            found[self._context.replica.node_id] = self._own_shortage
+        if self._blocking_shortage:
+            found[self._context.replica.node_id] = self._blocking_shortage
         return found
 
-    def _rooms(self, published: Sequence[PublishRequest]) -> Mapping[int, Limit]:
-        rooms = {each.member_id: self._published_room(each) for each in published if each.room_bytes}
-        if self._own_room_bytes:
-            rooms[self._context.replica.node_id] = self._room
+    def _disk_limits(self, published: Sequence[PublishRequest]) -> Mapping[int, DiskLimit]:
+        rooms = {each.member_id: self._published_limit(each) for each in published if each.room_bytes}
+        if self._limiting_room_bytes:
+            rooms[self._context.replica.node_id] = self._limit
         return rooms
 
-    def _published_room(self, published: PublishRequest) -> Limit:
+    def _published_limit(self, published: PublishRequest) -> DiskLimit:
         written_bytes = self._context.store.published_at.get(published.member_id, 0)
         room_bytes = published.room_bytes or published.room_until_aside_bytes
-        return Limit(room_bytes, written_bytes, published.is_collecting)
+        return DiskLimit(room_bytes, written_bytes, published.is_collecting)
 
     def _published(self) -> Sequence[PublishRequest]:
         """Return the published attributes of the other members that are connected."""
@@ -341,7 +347,7 @@ class SpaceWatch:
             return {}  # no state yet, or none any more: then nothing can be written here
 
     async def keep_publishing(self) -> None:
-        """Do the second half of `run`."""
+        """Publish the measurements whenever they have changed enough."""
         while True:
             await asyncio.sleep(MEASURE_INTERVAL_S)  # first: just after a start, nobody is connected yet
             if self._needs_publishing() and not await self._publish():
@@ -350,8 +356,8 @@ class SpaceWatch:
     async def _publish(self) -> bool:
         return await change_published(
             self._context,
-            shortage=self._own_shortage,
-            room_bytes=self._own_room_bytes,
+            shortage=self._blocking_shortage,
+            room_bytes=self._limiting_room_bytes,
             room_until_aside_bytes=self._room_until_aside_bytes,
             is_collecting=self._is_collecting,
         )
@@ -361,33 +367,35 @@ class SpaceWatch:
         own = self._all_published().get(self._context.replica.node_id)
         if own is None:
             return False
-        if own.shortage != self._own_shortage or bool(own.room_bytes) != bool(self._own_room_bytes):
+        if own.shortage != self._blocking_shortage or bool(own.room_bytes) != bool(self._limiting_room_bytes):
             return True
         if bool(own.room_until_aside_bytes) != self._steps_aside or own.is_collecting != self._is_collecting:
             return True
         if (own.room_until_aside_bytes == NO_ROOM) != (self._room_until_aside_bytes == NO_ROOM):
             return True
-        room_bytes = self._room.room_bytes
-        if self._own or not room_bytes:
+        room_bytes = self._limit.headroom_bytes
+        if self._shortage or not room_bytes:
             return False
-        published = self._published_room(own)
-        left_bytes = published.left_bytes(self._context.store.written_bytes)
-        difference = max(abs(room_bytes - left_bytes), published.room_bytes - left_bytes)
+        published = self._published_limit(own)
+        left_bytes = published.remaining_bytes(self._context.store.written_bytes)
+        difference = max(abs(room_bytes - left_bytes), published.headroom_bytes - left_bytes)
         return difference > REPUBLISH_SHARE * room_bytes
 
 
-def _consequence(shortages: Mapping[int, int]) -> str:
-    """Say which new writes are refused; "" if none."""
+def _consequence(shortages: Mapping[int, int]) -> str | None:
+    """Describe which writes are refused, for the log; None if none are."""
     if Shortage.LARGE_REQUEST in shortages.values():
         return "Smaller writes, reads, deletes and compactions go on"
-    return "All members refuse them; reads, deletes and compactions go on" if shortages else ""
+    return "All members refuse them; reads, deletes and compactions go on" if shortages else None
 
 
 def _log_shortages(shortages: Mapping[int, int]) -> None:
     if shortages:
         logger.warning(
             "no space for new writes: %s. %s. What to do: compact, delete keys, or make room on the disk",
-            "; ".join(f"member {member:x}, {reason(shortage)}" for member, shortage in shortages.items()),
+            "; ".join(
+                f"member {member:x}, {describe_shortage(shortage)}" for member, shortage in shortages.items()
+            ),
             _consequence(shortages),
         )
     else:

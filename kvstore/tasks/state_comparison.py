@@ -37,7 +37,7 @@ class StateComparison:
     """Runs this member's part of the comparisons: hashing, publishing and judging."""
 
     def __init__(self, context: ApiContext, period_s: float) -> None:
-        """`period_s` is the time from the end of one comparison to the start of the next."""
+        """Wait `period_s` from the end of one comparison to the start of the next."""
         self._context = context
         self._store = context.store
         self._replica = context.replica
@@ -134,14 +134,15 @@ class StateComparison:
         found = differences(published, self._replica.members)
         if found != self._known:
             for member in sorted(found.wrong | found.undecided):
-                logger.error("member %x (%s): %s", member, published[member].name, found.about(member))
+                logger.error("member %x (%s): %s", member, published[member].name, found.describe(member))
         self._known = found
         self._update_alarms(found.wrong | found.undecided, published)
         if self._replica.node_id in found.wrong:
-            self._store.condemn(found.about(self._replica.node_id))
+            self._store.mark_corrupt(found.describe(self._replica.node_id))
 
     def _update_alarms(self, differing: frozenset[int], published: Mapping[int, PublishRequest]) -> None:
-        """A member that begins to hash withdraws its previous hash, which does not make its state right."""
+        """Update the members that have a CORRUPT alarm. One that is hashing again keeps its alarm, although
+        it has withdrawn its previous hash."""
         replica = self._replica
         present = {replica.node_id, *replica.status().connected}
         if any(is_unfinished(published[member]) for member in present & published.keys()):

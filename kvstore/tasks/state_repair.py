@@ -49,7 +49,8 @@ have been slow."""
 
 
 class StateRepair:
-    """Create this as soon as the node has started: the replay of its log may already need a value."""
+    """The task that repairs a member's state. Create this as soon as the node has started: the replay of its
+    log may already need a value."""
 
     def __init__(self, store: Store, node: Node) -> None:
         self._store = store
@@ -59,7 +60,7 @@ class StateRepair:
         self._damage.wake_repair = partial(asyncio.get_running_loop().call_soon_threadsafe, self._woken.set)
         self._awaited: ValueId | None = None
         self._awaited_since_s = 0.0
-        self._last_problem = ""
+        self._last_problem: str | None = None
 
     async def run(self) -> None:
         """Repair until cancelled."""
@@ -76,7 +77,7 @@ class StateRepair:
                     if finished != damage.repaired:
                         finished = damage.repaired
                         store.finish_repairs()
-                has_work = damage.values or damage.in_tables or damage.is_in_the_way
+                has_work = damage.values or damage.table_corruption or damage.blocks_snapshot
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._woken.wait(), retry_s if has_work else None)
                 retry_s = min(2 * retry_s, RETRY_S_MAX) if has_work else RETRY_S
@@ -86,9 +87,9 @@ class StateRepair:
     async def _round(self) -> bool:
         """Do what is due. Return whether another round should follow at once."""
         store, damage = self._store, self._damage
-        if damage.in_tables and await self._is_majority_intact() and damage.in_tables:
-            store.condemn(damage.in_tables)
-        if damage.is_in_the_way and await self._is_majority_intact():
+        if damage.table_corruption and await self._is_majority_intact() and damage.table_corruption:
+            store.mark_corrupt(damage.table_corruption)
+        if damage.blocks_snapshot and await self._is_majority_intact():
             logger.warning("removing the damaged state to make room for a snapshot: a majority is intact")
             await asyncio.to_thread(store.remove_damaged)
         batch = self._next_batch()
@@ -99,7 +100,7 @@ class StateRepair:
         for value in missing:
             damage.postpone(value)
         if damage.requested in missing and len(self._node.members) == 1 and self._has_whole_log():
-            store.condemn("a request needs a damaged value, of which only the log has a copy")
+            store.mark_corrupt("a request needs a damaged value, of which only the log has a copy")
         if damage.awaited is None:
             self._awaited = None
         elif damage.awaited in missing:
@@ -153,7 +154,7 @@ class StateRepair:
 
     def _report(self, problem: str, values: list[ValueId]) -> None:
         if not self._damage.values:
-            self._last_problem = ""
+            self._last_problem = None
         elif values and problem != self._last_problem:
             self._last_problem = problem
             logger.error("a damaged value cannot be repaired now: %s. See `quorumlog doctor`", problem)
@@ -168,7 +169,7 @@ class StateRepair:
             )
         can_rebuild = self._has_whole_log() or (has_others_ahead and self._node.leader)
         if can_rebuild and now_s - self._awaited_since_s >= REBUILD_AFTER_S:
-            self._store.condemn(f"a write needs the damaged value of revision {awaited.revision}")
+            self._store.mark_corrupt(f"a write needs the damaged value of revision {awaited.revision}")
 
     def _has_whole_log(self) -> bool:
         return self._node.status().first_index == 1 and not self._store.base

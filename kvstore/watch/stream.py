@@ -70,8 +70,9 @@ class WatchStream:
         merged_bytes_max: int,
         write_nowait: WriteNowait,
     ) -> None:
-        """`when_room` is called when there is room for replies again. `merged_bytes_max` limits the size of
-        a reply that further events join. With `write_nowait`, events bypass an empty send buffer."""
+        """Create an empty stream. `when_room` is called when there is room for replies again.
+        `merged_bytes_max` limits the size of a reply that further events join. With `write_nowait`, events
+        bypass an empty send buffer."""
         self.watchers: dict[int, Watcher] = {}
         """By id."""
         self.parked: dict[Watcher, None] = {}

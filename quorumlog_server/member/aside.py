@@ -199,7 +199,7 @@ async def report_state_size(node: Node, store: Store) -> None:
     so that nobody discards an intact one for it. Runs until cancelled."""
     while True:
         size_bytes = 0
-        is_intact = not (store.is_lost or store.damage.values or store.damage.in_tables)
+        is_intact = not (store.is_lost or store.damage.values or store.damage.table_corruption)
         if is_intact and node.members.keys() - node.status().connected - {node.node_id}:
             size_bytes = store.usage().in_use_bytes  # a snapshot has no garbage
         node.report_state_bytes(size_bytes)

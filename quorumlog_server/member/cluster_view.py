@@ -15,7 +15,7 @@ from coordinator.cluster import AckPolicy, Cluster, Fault, Member
 from kvstore.errors import LOG_STALLED, RECOVERING
 from kvstore.pb.ack_pb2 import AckHealth
 from kvstore.server import ApiContext
-from kvstore.server.requests.disk_admission import reason
+from kvstore.server.requests.disk_admission import describe_shortage
 from kvstore.server.services import ack_status
 from raft import Direction, FaultyTransport, Node, NodeId, NodeStatus, RaftError
 from raft.internal import AckView, judge
@@ -59,7 +59,7 @@ class ClusterView:
             ack_policy=_ack_policy(
                 report, ack_status.health(self._context) if report.members else AckHealth()
             ),
-            suspended_ack_policy=ack_status.suspended_policy(self._context) or None,
+            suspended_ack_policy=ack_status.suspended_policy(self._context),
             faults=sorted(self._injected(names), key=lambda fault: (fault.source, fault.target)),
         )
 
@@ -80,7 +80,7 @@ class ClusterView:
         if member in status.unreached:
             yield f"{self._name} cannot send to it: {status.unreached[member]}"
         if member in self._context.shortages:
-            yield f"no space for new writes: {reason(self._context.shortages[member])}"
+            yield f"no space for new writes: {describe_shortage(self._context.shortages[member])}"
         if member in self._node.ack_stats.health.slow:
             yield "too slow for the ack policy"
         if member == status.node_id and status.is_log_stalled:

@@ -63,7 +63,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
 
     def has_space_for_snapshot() -> bool:  # on the thread that receives it
         has_space = reserve.has_more()
-        if not has_space and not store.has_set_aside():  # else StateRepair makes room
+        if not has_space and not store.has_retained_states():  # else StateRepair makes room
             loop.call_soon_threadsafe(run.step_aside, Cause.NO_ROOM_FOR_SNAPSHOT)
         return has_space
 
@@ -82,7 +82,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
     run.spawn(node.wait_stopped(), "node")
     run.spawn(StateRepair(store, node).run(), "repair")
     if not reserve.has_more():  # before anybody measures again
-        store.note_space(is_short=True)
+        store.report_space(is_short=True)
         node.keep_log(config.log_bytes_max // TIGHT_LOG_SHARE)
     store.start(scrub_pause_s=config.corrupt_check_s)
     return node, store

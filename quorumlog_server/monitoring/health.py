@@ -123,7 +123,7 @@ class Health:
             return ""
         found = differences(store.published_members(), replica.members)
         if replica.node_id in found.wrong:
-            return found.about(replica.node_id)
+            return found.describe(replica.node_id)
         return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.in_force(self._context) else ""
 
     async def _vote(self) -> str:

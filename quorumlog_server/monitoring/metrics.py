@@ -192,7 +192,7 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
         "quorumlog_state_damaged_values", "Damaged values that are not repaired yet.", len(damage.values)
     )
     yield gauge(
-        "quorumlog_state_corrupt", "1 if the scrub has found a corrupt table.", bool(damage.in_tables)
+        "quorumlog_state_corrupt", "1 if the scrub has found a corrupt table.", bool(damage.table_corruption)
     )
     yield counter("quorumlog_state_repaired_values", "Values repaired from other members.", damage.repaired)
     yield gauge(

@@ -13,8 +13,7 @@ import pytest
 
 from kvstore.client import Client, Header, Member
 from kvstore.errors import ALARM_ACTIVATED, DISK_LOST, LOG_STALLED, MISSING, RECOVERING
-from kvstore.server.requests.disk_admission import Shortage
-from kvstore.server.requests.disk_admission import reason as shortage_reason
+from kvstore.server.requests.disk_admission import Shortage, describe_shortage
 from kvstore.server.services.differences import Differences
 from kvstore.server.services.maintenance import OUTPACED
 from kvstore.storage.usage import Estimate
@@ -287,8 +286,8 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
         (f"recovering-2: {OUTPACED}", Section.THIN_LINK),
         ("recovering-2: no space for new writes", Section.NO_SPACE),
         ("8378625e483b2a95: no space for new writes", Section.NO_SPACE),
-        (f"recovering-2: {Differences(frozenset({2}), frozenset()).about(2)}", Section.DIFFERS),
-        (f"recovering-2: {Differences(frozenset(), frozenset({2})).about(2)}", Section.DIFFERS),
+        (f"recovering-2: {Differences(frozenset({2}), frozenset()).describe(2)}", Section.DIFFERS),
+        (f"recovering-2: {Differences(frozenset(), frozenset({2})).describe(2)}", Section.DIFFERS),
     ],
 )
 def test_a_status_line_is_recognized_by_its_beginning(line: str, section: Section) -> None:
@@ -299,7 +298,7 @@ def test_a_status_line_is_recognized_by_its_beginning(line: str, section: Sectio
 
 
 def test_a_full_disk_gets_other_advice_than_a_full_quota() -> None:
-    line = f"n1: no space for new writes: {shortage_reason(Shortage.DISK)}"
+    line = f"n1: no space for new writes: {describe_shortage(Shortage.DISK)}"
     (found,) = diagnose(Facts([seen(1, line)], MEMBERS[:1]))
     assert found.advice.startswith("Remove other files")
 

@@ -16,7 +16,7 @@ from kvstore.mvcc.leases import Lease
 from kvstore.mvcc.sessions import Sessions
 from kvstore.server.requests import command_kinds
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.requests.fast_path import DirectKv
+from kvstore.server.requests.fast_path import FastPathKv
 from kvstore.server.services.cluster import ClusterService
 from kvstore.tasks.state_repair import StateRepair
 from kvstore.watch.hub import WatchHub
@@ -61,7 +61,7 @@ def _record_in_memory(sessions, state, tag, result, record=Sessions.record):
     return record(sessions, mock.Mock(), tag, result)
 
 
-def _refuse_now_and_then(kv, batch, wait=DirectKv._wait_for_log):
+def _refuse_now_and_then(kv, batch, wait=FastPathKv._wait_for_log):
     if kv._context.replica.term > 1 and random.random() < 0.2:
         raise NO_LEADER.error()
     wait(kv, batch)
@@ -98,7 +98,7 @@ PLANTED_BUGS: Final = {
     "damaged values are not repaired": PlantedBug(StateRepair, "run", _do_nothing, "damage", {"faults": ()}),
     # The member may be behind, or know nothing of a new leader.
     "a get does not wait for the log": PlantedBug(
-        DirectKv, "_wait_for_log", lambda kv, batch: batch.set_result(None), "readers"
+        FastPathKv, "_wait_for_log", lambda kv, batch: batch.set_result(None), "readers"
     ),
     # Its deletes have left the history (etcd #18089).
     "a watch from the compact revision misses an event": PlantedBug(
@@ -131,12 +131,12 @@ PLANTED_BUGS: Final = {
         Runner, "_is_own", lambda *_: True, "transactions"
     ),
     "after the first leader, some reads are refused": PlantedBug(
-        DirectKv, "_wait_for_log", _refuse_now_and_then, "readers"
+        FastPathKv, "_wait_for_log", _refuse_now_and_then, "readers"
     ),
     "leases end late": PlantedBug(
         Lease,
         "begun",
-        classmethod(lambda _, ttl_s, clock_ms, begun=Lease.begun: begun(ttl_s, clock_ms + 2000)),
+        classmethod(lambda _, ttl_s, clock_ms, begun=Lease.started: begun(ttl_s, clock_ms + 2000)),
         "leases",
     ),
 }

@@ -257,12 +257,12 @@ class Member:
     # -- the rest of a member's life
 
     def sweep(self) -> None:
-        self.store.note_space(is_short=self._random.random() < 0.5)
+        self.store.report_space(is_short=self._random.random() < 0.5)
         for _ in range(self._random.choice([1, 2, 5, 30])):
             self.store.sweep_slice()
 
     def sweep_all(self) -> None:
-        self.store.note_space(is_short=False)
+        self.store.report_space(is_short=False)
         while not self.store.is_swept or self.store._range_tombstones:
             self.store.sweep_slice()
 

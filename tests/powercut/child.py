@@ -95,7 +95,7 @@ class Child:
         if run.requests_flushes:
             self._store.start()
         if not run.has_room:
-            self._store.note_space(is_short=False, room_bytes=0)
+            self._store.report_space(is_short=False, room_bytes=0)
         if run.receive_at:
             await self._apply(run.receive_from)
             await self._receive()

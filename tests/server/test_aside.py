@@ -227,7 +227,7 @@ async def test_a_snapshot_that_fits_only_in_place_of_the_state(trio: Trio, is_co
     trio.disk_bytes["n3"] = 75 * MIB
     if is_corrupt:
         with closing(Store(f"{trio.configs['n3'].data_dir}/state")) as store:
-            store.condemn("a table is corrupt")
+            store.mark_corrupt("a table is corrupt")
     await trio.stacks["n3"].enter_async_context(running(trio.configs["n3"]))
     await trio.shows("n3", "/metrics", f"quorumlog_states_discarded_total {int(not is_corrupt)}")
     await trio.shows("n3", "/readyz", "200 OK")

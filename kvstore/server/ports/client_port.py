@@ -21,7 +21,7 @@ class ClientPort(GrpcServer):
         pages: Handler,
         credentials: Any = None,
     ) -> None:
-        """`pages` answers the HTTP requests that are not for the gateway."""
+        """Create the servers. `pages` answers the HTTP requests that are not for the gateway."""
         as_base64 = (settings.max_request_bytes + RECEIVE_SLACK_BYTES) * 4 // 3
         self._http = StoreHttpServer(pages, body_bytes_max=as_base64)
         super().__init__(methods, settings, http1=self._http, credentials=credentials)

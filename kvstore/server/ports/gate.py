@@ -95,7 +95,7 @@ class Gate:
             self._endless.discard(ending)
 
     def admit(self, method: AnyMethod | None = None) -> None:
-        """Raises ApiError once the server refuses requests."""
+        """Admit a request, or raise ApiError once the gate is closed."""
         if self.is_closed and not (isinstance(method, Method) and method.is_always_served):
             raise SERVER_STOPPED.error()
 

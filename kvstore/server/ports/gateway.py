@@ -124,7 +124,7 @@ _FROM_BROWSER: Final = "requests from web pages are refused: this one has an Ori
 
 
 class JsonCall:
-    """Implements `kvstore.server.Call`."""
+    """A JSON request, as the services see it. Implements `kvstore.server.Call`."""
 
     is_json = True
 
@@ -148,7 +148,7 @@ class JsonCall:
         return next((value for name, value in self._metadata if name == key), None)
 
     def common_name(self) -> None:
-        """As in etcd, a request as JSON needs a token."""
+        """Return None: as in etcd, a JSON request needs a token, whatever its certificate."""
 
     def metadata_under(self, prefix: str) -> list[tuple[str, str]]:
         return [(name, value) for name, value in self._metadata if name.startswith(prefix)]
@@ -237,7 +237,8 @@ class Gateway:
             yield part
 
     async def _stream(self, method: AnyMethod, replies: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-        """Each reply is one line and one chunk, as in etcd: some clients parse chunks, not lines."""
+        """Yield each reply as one line and one HTTP chunk, as etcd does: some clients parse chunks, not
+        lines."""
         async with aclosing(replies):
             for number in count():
                 async with self._until_stop(method):  # not around a yield: it would cancel the consumer

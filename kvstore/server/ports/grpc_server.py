@@ -100,7 +100,8 @@ class GrpcServerSettings:
 
 
 def _keepalive_ms(seconds: float) -> int:
-    """At least a second: in etcd's YAML file, a plain 20 means nanoseconds."""
+    """Convert to milliseconds, with a minimum of one second: in etcd's YAML file, a plain 20 means
+    nanoseconds."""
     return min(int(max(seconds, 1.0) * 1000), _NEVER_MS)
 
 
@@ -157,7 +158,7 @@ class GrpcCall:
 
 
 class GrpcDirectCall:
-    """Implements kvstore.server.requests.calls.DirectCall."""
+    """A gRPC request on the fast path. Implements kvstore.server.requests.calls.DirectCall."""
 
     __slots__ = ("_call", "_calls")
 
@@ -216,7 +217,7 @@ class GrpcServer:
         http1: Callable[[], asyncio.Protocol] | None = None,
         credentials: Any = None,
     ) -> None:
-        """`http1` makes the protocol for a connection of HTTP/1.1.
+        """Create the server, without listening. `http1` makes the protocol for a connection of HTTP/1.1.
         `credentials`: ngrpc.server_credentials, for TLS."""
         self._settings = settings or GrpcServerSettings()
         self._http1 = http1
@@ -327,9 +328,9 @@ def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
             raise AssertionError("abort raises")
 
     handler = ngrpc.unary_unary_rpc_method_handler(behaviour)
-    if method.direct is None or ngrpc.WHY_GRPCIO is not None:
+    if method.fast_path is None or ngrpc.WHY_GRPCIO is not None:
         return handler
-    take = method.direct
+    take = method.fast_path
 
     def direct(request: bytes, call: DirectCall) -> bool:
         if gate.is_closed:

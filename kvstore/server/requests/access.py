@@ -71,7 +71,8 @@ class Access:
         tokens: Tokens,
         before_write: Callable[[Call], Awaitable[None]],
     ) -> None:
-        """`before_write` admits a write, and waits at the read barrier."""
+        """Check against the users and roles in `store`. `before_write` admits a write, and waits at the read
+        barrier."""
         self._store = store
         self._replica = replica
         self._reserved = reserved

@@ -1,4 +1,5 @@
-"""What each method requires of its caller while authentication is enabled. guards.py enforces it.
+"""The permissions that each method requires while authentication is enabled. services/guards.py enforces
+them.
 
 Every method that is served must have a rule here: without one, the server does not start.
 """
@@ -58,7 +59,7 @@ def _delete(request: pb.DeleteRangeRequest) -> Required:
 
 
 def _txn(request: pb.TxnRequest) -> Required:
-    """A txn requires what all its operations require, whichever branch would run."""
+    """Return the combined requirements of a txn's operations, in both branches."""
     reads: list[Span] = []
     changes: list[Required] = []
     txns = [request]
@@ -89,7 +90,8 @@ def _revoke(request: pb.LeaseRevokeRequest) -> Required:
 
 
 def _keep_alive(request: pb.LeaseKeepAliveRequest) -> Required:
-    """A renewal changes no key, so this member's own users and roles decide."""
+    """Return the requirements of a renewal. It changes no key, so it is checked against this member's local
+    state."""
     return Required(written_leases=[request.ID])
 
 

@@ -141,8 +141,8 @@ def policy_unmet(error: PolicyUnmet, revision: int) -> ApiError:
     return ApiError(Code.ABORTED, f"etcdserver: {text}", applied="yes", trailers=trailers)
 
 
-def _trailers(met: str, said: AckedResult | PolicyUnmet) -> Trailers:
-    return _format_trailers(met, said.acked, said.needed, said.state)
+def _trailers(met: str, outcome: AckedResult | PolicyUnmet) -> Trailers:
+    return _format_trailers(met, outcome.acked, outcome.needed, outcome.state)
 
 
 @lru_cache(maxsize=64)

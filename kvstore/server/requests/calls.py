@@ -70,8 +70,8 @@ class Call(Protocol):
 
 
 class DirectCall(Protocol):
-    """A request without options in its metadata that is answered by `answer` or `fail`, now or later. After
-    it is over, both do nothing."""
+    """A request on the fast path. It is completed by `answer` or `fail`, now or later; further calls of
+    either do nothing."""
 
     @property
     def is_over(self) -> bool:
@@ -107,12 +107,12 @@ class Method(NamedTuple):
     handler: Callable[[Any, Call], Awaitable[Reply]]
     is_endless: bool = False
     """It may wait forever, and ends when the server stops."""
-    direct: Callable[[bytes, DirectCall], bool] | None = None
-    """Answers simple requests faster than `handler`, with the same result (direct.py). Returns whether it has
+    fast_path: Callable[[bytes, DirectCall], bool] | None = None
+    """Answers simple requests faster than `handler`, with the same result. Returns whether it has
     taken the request."""
     is_always_served: bool = False
     """A server that stops answers it until the connections close."""
-    counted_as: str = ""
+    counted_as: str | None = None
     """The path of another method, under which metrics count this one's calls."""
     is_read: Callable[[bytes], bool] = lambda _: False
     """Whether a serialized request changes nothing, so that it may be handled again."""

@@ -1,4 +1,4 @@
-"""What all handlers share: admission of a request, its timeout, and access to the log.
+"""The context that all handlers share: request admission, timeouts, and access to the log.
 
 A handler first has `ApiContext` admit its request. Then it either proposes the request as a command, or waits
 at the read barrier and reads the store.
@@ -28,7 +28,7 @@ from kvstore.errors import (
     applied_fault,
     from_raft,
 )
-from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
+from kvstore.mvcc.response_limits import ResponseMemory, ResponseShare
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.pb.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.replica import ACK_WAIT_S_MAX, Replica, ack_wait_s
@@ -45,7 +45,7 @@ from kvstore.server.requests.ack_metadata import (
     trailers_of,
 )
 from kvstore.server.requests.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
-from kvstore.server.requests.disk_admission import Room
+from kvstore.server.requests.disk_admission import DiskAdmission
 from kvstore.server.requests.large_writes import LargeWrites
 from kvstore.server.requests.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
 from kvstore.server.requests.version import learner_refusal
@@ -143,7 +143,7 @@ class ApiContext:
         """Held while what this member publishes changes (kvstore.tasks.publication)."""
         self._kind_locks: defaultdict[CommandKind, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._large_writes = LargeWrites(self.settings.request_timeout_s)
-        self._answers = AnswerMemory()
+        self._answers = ResponseMemory()
         self._only_header = PutResponse()
         self._header, self._header_facts = b"", (-1, -1)
         self.write_batches = WriteBatches(
@@ -154,7 +154,8 @@ class ApiContext:
         self.shortages: Mapping[int, int] = {}
         """Members without space for new writes, and why (kvstore.server.requests.disk_admission.Shortage)."""
         self.update_shortages: Callable[[], None] = lambda: None
-        """Updates `shortages` and `room` from what is published, without waiting for the next measurement."""
+        """Updates `shortages` and `disk_admission` from the published records, without waiting for the next
+        measurement."""
         self.differing: frozenset[int] = frozenset()
         """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
         self.initial_names: dict[int, str] = {}
@@ -170,7 +171,9 @@ class ApiContext:
         """When the newest backup began that this process has sent to its end; 0 if there is none."""
         self.last_archived_unix_s = 0.0
         """When an archiver last told this process that it is up to date; 0 if none has."""
-        self.room = Room(store, lambda: len(replica.members), lambda: self.update_shortages())
+        self.disk_admission = DiskAdmission(
+            store, lambda: len(replica.members), lambda: self.update_shortages()
+        )
         self.reserved = ReservedKeys(self.settings.reserved_prefix)
         tokens = Tokens(self.settings.auth_token_ttl_s)
         self.access = Access(store, replica, self.reserved, tokens, self._before_checked_write)
@@ -217,7 +220,7 @@ class ApiContext:
         both paths skip these checks. Otherwise the general path decides."""
         return (
             size_bytes <= self.settings.max_request_bytes
-            and self.room.is_plenty
+            and self.disk_admission.is_unlimited
             and not (self.store.alarms or self.differing or self.store.damage.values)
         )
 
@@ -235,9 +238,9 @@ class ApiContext:
         """Return the trailers that any response may carry."""
         return SLOW_TRAILERS if self.replica.is_slow else ()
 
-    def share_for(self, call: Call) -> AnswerShare:
+    def share_for(self, call: Call) -> ResponseShare:
         """Return the object that counts the memory of the answer to a read."""
-        return AnswerShare(self._answers, call.when_sent)
+        return ResponseShare(self._answers, call.when_sent)
 
     async def propose(
         self,
@@ -314,7 +317,8 @@ class ApiContext:
         tag: bytes,
         timeout_s: float = 0.0,
     ) -> tuple[Result, Trailers]:
-        """`asked` is the client's request, and `proposed` the one that `data` holds."""
+        """Propose a write unless its size, an alarm, damage or a lack of disk space forbids that. `asked` is
+        the client's request, and `proposed` the one that `data` holds."""
         if self.admits_any_write(len(data)):
             return await self._propose(kind, call, asked, data, tag, timeout_s)
         if len(data) > self.settings.max_request_bytes:
@@ -325,11 +329,11 @@ class ApiContext:
             await self.store.check_values(proposed)
         if self.shortages:
             self.update_shortages()  # another member may just have freed its space
-        if self.room.is_plenty:
+        if self.disk_admission.is_unlimited:
             return await self._propose(kind, call, asked, data, tag, timeout_s)
-        needed_bytes = await self.room.needed_bytes(proposed, len(data))
-        await self.room.wait(needed_bytes, self._queue_timeout_s(call))
-        with self.room.taken(needed_bytes, self.settings.request_timeout_s):
+        needed_bytes = await self.disk_admission.needed_bytes(proposed, len(data))
+        await self.disk_admission.wait(needed_bytes, self._queue_timeout_s(call))
+        with self.disk_admission.reserve(needed_bytes, self.settings.request_timeout_s):
             return await self._propose(kind, call, asked, data, tag, timeout_s)
 
     async def _propose(

@@ -1,23 +1,23 @@
-"""Admits writes while the disks of all members have room for them.
+"""Admission control by disk space: a write is proposed only if it fits on the disks of all members.
 
-What a request may write is known before it is proposed. Whatever is in the log is applied by every member,
-whether or not its disk has space.
+Every member must apply whatever is in the log, even if its disk is full. So the disk usage of a request is
+estimated before it is proposed:
 
     a byte of a put         goes into our log, twice into LevelDB's, which stores each value in two records,
                             and twice into a table, before LevelDB's log is removed
     `ignore_value`          writes a whole value again, for a request of a few bytes
     a delete in a txn, or   writes the tombstones of its keys at once, at most twice the size of the keys. Any
-    with `prev_kv`          other delete needs no space worth mentioning (kvstore.mvcc.deletes)
+    with `prev_kv`          other delete needs negligible space (kvstore.mvcc.deletes)
 
-An admitted request keeps its space reserved until it is applied. Other members admit requests at the same
-time, so each may use an equal share of the room. kvstore.tasks.space measures it.
+An admitted request reserves that space until it is applied. Other members admit requests concurrently, so
+each may use an equal share of the headroom, which kvstore.tasks.space measures.
 
-A request that does not fit waits while garbage is being collected, so writers slow down to the collector's
-pace, and while it lacks only what requests in flight have reserved. It also waits briefly if it lacks only
-what recent writes *may* have taken, until that is measured.
+A request that does not fit waits if space is likely to become available: while garbage is being collected,
+which throttles writers to the collector's pace; while requests in flight hold the missing space; and briefly,
+until the next measurement replaces the pessimistic estimate of recent writes.
 
-An ordinary request fits until a member is short of space. One that may write far more can be refused before
-that, while smaller ones go on. Such a refusal is remembered, so that it is reported like a shortage.
+Ordinary requests fit until a member reports a shortage. A very large one can be refused earlier, while
+smaller ones are still admitted. Such a refusal is recorded, and reported like a shortage.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Shortage(IntEnum):
     QUOTA = 2
     NO_START = 3
     LARGE_REQUEST = 4
-    """Its disk had no room for a request that this member has refused. Unlike the others, this is not
-    published, and refuses no other write."""
+    """This member has refused a request that was too large for that disk. Unlike the other shortages, this is
+    not published, and blocks no other write."""
 
 
 _REASONS: Final[Mapping[int, str]] = {
@@ -76,88 +76,89 @@ _REASONS: Final[Mapping[int, str]] = {
 }
 
 
-def reason(shortage: int) -> str:
-    """Return the published number in words. A later release may know more reasons."""
+def describe_shortage(shortage: int) -> str:
+    """Describe a `Shortage`, given as a number because a later release may publish unknown ones."""
     return _REASONS.get(shortage, "see its log")
 
 
-class Limit(NamedTuple):
-    """The room on a member's disk, as measured at some moment."""
+class DiskLimit(NamedTuple):
+    """The headroom on a member's disk, at the time of a measurement."""
 
-    room_bytes: int
+    headroom_bytes: int
     written_bytes: int
     """`Store.written_bytes` at that moment."""
     is_collecting: bool = False
-    """Whether the room is nearly used up, but garbage collection is about to free more."""
+    """Whether the headroom is nearly used up, but garbage collection is about to free more."""
 
-    def left_bytes(self, written_bytes: int) -> float:
-        """Return what is left of it now. All members apply the same writes."""
-        return self.room_bytes - DISK_BYTES_PER_STATE_BYTE * (written_bytes - self.written_bytes)
+    def remaining_bytes(self, written_bytes: int) -> float:
+        """Estimate the current headroom from the bytes written since. All members apply the same writes."""
+        return self.headroom_bytes - DISK_BYTES_PER_STATE_BYTE * (written_bytes - self.written_bytes)
 
 
-class Room:
-    """The room for all requests that this member proposes. Used on the event loop's thread."""
+class DiskAdmission:
+    """Reserves disk space for the requests that this member proposes. Use it on the event loop's thread."""
 
     def __init__(
         self, store: Store, count_members: Callable[[], int], on_refusal: Callable[[], None]
     ) -> None:
-        """`on_refusal` is called when a request is refused although no member is short: see `has_refused`."""
+        """Start without limits. `on_refusal` is called when a request is refused although no member is short:
+        see `has_refused`."""
         self._store = store
         self._on_refusal = on_refusal
         self._refused_bytes = 0
-        """What the latest such request needed."""
+        """The space that the last refused request needed."""
         self._refused_s = -math.inf
         self._count_members = count_members
         self._reserved_bytes = 0
-        self._limits: Sequence[Limit] = ()
+        self._limits: Sequence[DiskLimit] = ()
         self._is_short = False
         self._waiting = 0
-        self.own_bytes = math.inf
-        """The room on this member's own disk, as last measured; negative below the reserve."""
-        self.is_plenty = True
-        """Whether there is so much room on all disks that requests need not reserve any."""
+        self.own_headroom_bytes = math.inf
+        """The headroom on this member's own disk, as last measured; negative below the reserve."""
+        self.is_unlimited = True
+        """Whether all disks have so much headroom that requests need no reservation."""
 
-    def update(self, limits: Sequence[Limit], *, is_short: bool) -> None:
+    def update(self, limits: Sequence[DiskLimit], *, is_short: bool) -> None:
         """Set the `limits` of the members that are low on disk space. If `is_short`, nothing may be added at
         all."""
         self._limits = limits
         self._is_short = is_short
-        self.is_plenty = not limits and not is_short
+        self.is_unlimited = not limits and not is_short
 
-    def left_bytes(self) -> float:
-        """Return what this member may add to every disk, requests in flight included."""
+    def remaining_bytes(self) -> float:
+        """Return this member's share of the smallest headroom, before reservations are deducted."""
         self._store.finish_write()  # a delayed batch is not counted yet
         written_bytes = self._store.written_bytes
-        left = min(each.left_bytes(written_bytes) for each in self._limits)
+        left = min(limit.remaining_bytes(written_bytes) for limit in self._limits)
         return left / max(self._count_members(), 1)
 
-    def has_refused(self, limit: Limit) -> bool:
-        """Return whether a request was refused recently for which `limit` still has no room."""
+    def has_refused(self, limit: DiskLimit) -> bool:
+        """Return whether a request was refused recently that would still exceed `limit`."""
         is_recent = asyncio.get_running_loop().time() - self._refused_s < REFUSAL_REPORTED_S
         return is_recent and not limit.is_collecting and self._exceeds(self._refused_bytes, limit)
 
     async def needed_bytes(self, request: Message | None, size_bytes: int) -> int:
-        """Return what a `request` of `size_bytes` may add to a disk; 0 if it is never refused."""
+        """Estimate the disk space that a request of `size_bytes` needs; 0 if it is never refused."""
         if isinstance(request, LeaseCommand):
             return DISK_BYTES_PER_BYTE * size_bytes if request.HasField("grant") else 0
         if isinstance(request, PutRequest):
-            txn, adds = TxnRequest(success=[RequestOp(request_put=request)]), True
+            txn, adds_data = TxnRequest(success=[RequestOp(request_put=request)]), True
         elif isinstance(request, DeleteRangeRequest) and request.prev_kv:
-            txn, adds = TxnRequest(success=[RequestOp(request_delete_range=request)]), False
+            txn, adds_data = TxnRequest(success=[RequestOp(request_delete_range=request)]), False
         elif isinstance(request, TxnRequest):
-            txn, adds = request, may_put(request)
+            txn, adds_data = request, may_put(request)
         else:
             return 0
         extra = 0
         if copies_or_deletes(txn):
             extra = 2 * await self._store.read(lambda view: extra_bytes(view, txn))
-        if not adds and extra <= FREE_DELETE_BYTES:
+        if not adds_data and extra <= FREE_DELETE_BYTES:
             return 0
         return DISK_BYTES_PER_BYTE * size_bytes + extra
 
     async def wait(self, needed_bytes: int, timeout_s: float) -> None:
-        """Wait for at most `timeout_s` while a request does not fit, but soon may. `taken` then decides.
-        Raises TOO_MANY_REQUESTS."""
+        """Wait up to `timeout_s` while a request does not fit but is likely to soon. Call `reserve`
+        afterwards. Raises TOO_MANY_REQUESTS."""
         if not needed_bytes or not self._may_fit_later(needed_bytes, 0.0):
             return
         if self._waiting >= WAITING_REQUESTS_MAX:
@@ -167,52 +168,53 @@ class Room:
         self._waiting += 1
         try:
             while now_s() < end_s and self._may_fit_later(needed_bytes, now_s() - idle_since_s):
-                if any(each.is_collecting for each in self._limits) or not self._exceeded(needed_bytes):
+                if any(limit.is_collecting for limit in self._limits) or not self._exceeded(needed_bytes):
                     idle_since_s = now_s()
                 await asyncio.sleep(POLL_S)
         finally:
             self._waiting -= 1
 
     def _may_fit_later(self, needed_bytes: int, waited_s: float) -> bool:
-        """Whether a request lacks room, but only on disks that may have more soon. `waited_s`: how long it
-        has waited for nothing but a measurement."""
+        """Whether a request exceeds only limits that may soon rise. `waited_s` is how long it has waited for
+        a new measurement alone."""
         exceeded = () if self._is_short else self._exceeded(needed_bytes + self._reserved_bytes)
         measured_bytes = needed_bytes * self._count_members() if waited_s < MEASUREMENT_WAIT_S else math.inf
         return bool(exceeded) and all(
-            each.is_collecting or measured_bytes <= each.room_bytes for each in self._exceeded(needed_bytes)
+            limit.is_collecting or measured_bytes <= limit.headroom_bytes
+            for limit in self._exceeded(needed_bytes)
         )
 
-    def _exceeded(self, needed_bytes: int) -> Sequence[Limit]:
+    def _exceeded(self, needed_bytes: int) -> Sequence[DiskLimit]:
         """Return the limits of which this member's share is less than `needed_bytes`."""
         self._store.finish_write()
-        return [each for each in self._limits if self._exceeds(needed_bytes, each)]
+        return [limit for limit in self._limits if self._exceeds(needed_bytes, limit)]
 
-    def _exceeds(self, needed_bytes: int, limit: Limit) -> bool:
-        return limit.left_bytes(self._store.written_bytes) < needed_bytes * max(self._count_members(), 1)
+    def _exceeds(self, needed_bytes: int, limit: DiskLimit) -> bool:
+        return limit.remaining_bytes(self._store.written_bytes) < needed_bytes * max(self._count_members(), 1)
 
     @contextmanager
-    def taken(self, needed_bytes: int, timeout_s: float) -> Iterator[None]:
+    def reserve(self, needed_bytes: int, timeout_s: float) -> Iterator[None]:
         """Reserve space for a request while it is in flight. It may be applied until `timeout_s` is over,
         even if its caller has gone. Raises NO_SPACE, TOO_MANY_REQUESTS."""
         if needed_bytes:
             if self._is_short:
                 raise NO_SPACE.error()
-            if self._limits and needed_bytes > self.left_bytes() - self._reserved_bytes:
-                if all(each.is_collecting for each in self._exceeded(needed_bytes)):
+            if self._limits and needed_bytes > self.remaining_bytes() - self._reserved_bytes:
+                if all(limit.is_collecting for limit in self._exceeded(needed_bytes)):
                     raise TOO_MANY_REQUESTS.error()
                 self._refused_bytes, self._refused_s = needed_bytes, asyncio.get_running_loop().time()
                 self._on_refusal()
                 raise NO_SPACE.error()
         self._reserved_bytes += needed_bytes
-        is_over = False
+        is_settled = False
         try:
             yield
-            is_over = True
+            is_settled = True
         except ApiError as error:
-            is_over = error.applied != "unknown"
+            is_settled = error.applied != "unknown"
             raise
         finally:
-            if is_over or not needed_bytes:
+            if is_settled or not needed_bytes:
                 self._release(needed_bytes)
             else:
                 asyncio.get_running_loop().call_later(timeout_s, self._release, needed_bytes)

@@ -59,8 +59,9 @@ def allows_fast_path(metadata_key: str) -> bool:
     return not metadata_key.startswith(ACK_KEY) and metadata_key != REPAIR_KEY
 
 
-class DirectKv:
-    """The fast-path handlers. They have the signature of Method.direct; the writes take their kind first."""
+class FastPathKv:
+    """The fast-path handlers. They have the signature of Method.fast_path; the writes take their kind
+    first."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context

@@ -59,7 +59,8 @@ class LargeWrites:
             raise TOO_MANY_REQUESTS.error() from None
 
     async def _retry_refusals(self, write: Callable[[], Awaitable[T]], end_s: float) -> T:
-        """With less than the request timeout left, a refusal is final: the log has judged by the deadline."""
+        """Run `write`, and retry it while the log is overloaded. With less than the request timeout left, a
+        refusal is final: the log has judged by the deadline."""
         while True:
             is_final = end_s - asyncio.get_running_loop().time() <= self._request_timeout_s
             try:

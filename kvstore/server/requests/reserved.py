@@ -184,10 +184,10 @@ def _merged(responses: Sequence[ResponseOp]) -> DeleteRangeResponse:
 
 def _described(writes: Sequence[_Write]) -> str:
     """Return the operations and their keys, without values."""
-    said = []
+    descriptions = []
     for write in writes[:LOGGED_WRITES_MAX]:
         words = ("put", write.key) if isinstance(write, PutRequest) else ("del", write.key, write.range_end)
         keys = (repr(key[:LOGGED_KEY_BYTES_MAX])[1:] for key in words[1:] if key)
-        said.append(" ".join((words[0], *keys)))
-    more = len(writes) - len(said)
-    return ", ".join(said) + (f", and {more} more" if more else "")
+        descriptions.append(" ".join((words[0], *keys)))
+    more = len(writes) - len(descriptions)
+    return ", ".join(descriptions) + (f", and {more} more" if more else "")

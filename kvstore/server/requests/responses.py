@@ -1,4 +1,4 @@
-"""Builds the responses to writes and gets, for the fast path (direct.py) and the general one (kv.py)."""
+"""Builds the responses to writes and gets, for the fast path (fast_path.py) and the general one (kv.py)."""
 
 from __future__ import annotations
 

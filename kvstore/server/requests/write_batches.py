@@ -129,7 +129,8 @@ class WriteBatches:
     def __init__(
         self, replica: Replica, max_request_bytes: int, max_txn_ops: int, reserved_prefix: bytes
     ) -> None:
-        """`max_request_bytes`: the log takes commands of this size, and little more."""
+        """Start with no open batches. `max_request_bytes`: the log takes commands of this size, and little
+        more."""
         self._replica = replica
         self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
         self._max_txn_ops = max_txn_ops

@@ -120,12 +120,12 @@ class AckService:
             await context.read_barrier(call)
             before = replica.acks.settings.policy
             try:
-                policy = _changed(before, request.settings)
+                policy = _updated(before, request.settings)
             except ValueError as error:
                 raise _invalid(error) from None
             change = partial(replica.set_ack_policy, policy, before=before)
             try:
-                await self._make(call, policy.requirement, change)
+                await self._apply_change(call, policy.requirement, change)
             except ApiError as error:
                 if error.message != ACKS_CHANGED.message or attempt == ATTEMPTS_MAX - 1:
                     raise
@@ -160,7 +160,7 @@ class AckService:
         replica = context.replica
         if request.ID not in replica.members:
             raise MEMBER_NOT_FOUND.error()
-        await self._make(call, None, partial(replica.set_labels, request.ID, dict(labels)))
+        await self._apply_change(call, None, partial(replica.set_labels, request.ID, dict(labels)))
         return context.with_header(pb.AckSetLabelsResponse())
 
     async def confirm_write(self, request: pb.ConfirmWriteRequest, call: Call) -> pb.ConfirmWriteResponse:
@@ -176,7 +176,7 @@ class AckService:
             raise context.api_error(error) from error
         return context.with_header(pb.ConfirmWriteResponse(fate=_FATES[fate]))
 
-    async def _make(
+    async def _apply_change(
         self, call: Call, wanted: AckRequirement | None, change: Callable[..., Awaitable[None]]
     ) -> None:
         """Make a change. `wanted`: the new requirement, if that is what changes. Raises ApiError."""
@@ -233,22 +233,22 @@ def checked_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], 
     return pairs
 
 
-def _changed(policy: AckPolicy, given: pb.AckSettings) -> AckPolicy:
+def _updated(policy: AckPolicy, update: pb.AckSettings) -> AckPolicy:
     """Return `policy` with the given settings. Raises ValueError."""
     before = policy.requirement
-    has = given.HasField
+    has = update.HasField
     return AckPolicy(
         requirement=AckRequirement(
-            replicas=given.replicas if has("replicas") else before.replicas,
-            rules=_rules(given.rules) if has("rules") else before.rules,
-            stage=_known(_STAGES, given.stage) if has("stage") else before.stage,
-            counts_learners=given.counts_learners if has("counts_learners") else before.counts_learners,
+            replicas=update.replicas if has("replicas") else before.replicas,
+            rules=_rules(update.rules) if has("rules") else before.rules,
+            stage=_known(_STAGES, update.stage) if has("stage") else before.stage,
+            counts_learners=update.counts_learners if has("counts_learners") else before.counts_learners,
         ),
-        wait_point=_known(_WAIT_POINTS, given.wait_point) if has("wait_point") else policy.wait_point,
-        wait_timeout_ms=given.wait_timeout_ms if has("wait_timeout_ms") else policy.wait_timeout_ms,
-        on_timeout=_known(_ON_TIMEOUT, given.on_timeout) if has("on_timeout") else policy.on_timeout,
-        wait_no_replica=given.wait_no_replica if has("wait_no_replica") else policy.wait_no_replica,
-        recover_hold_ms=given.recover_hold_ms if has("recover_hold_ms") else policy.recover_hold_ms,
+        wait_point=_known(_WAIT_POINTS, update.wait_point) if has("wait_point") else policy.wait_point,
+        wait_timeout_ms=update.wait_timeout_ms if has("wait_timeout_ms") else policy.wait_timeout_ms,
+        on_timeout=_known(_ON_TIMEOUT, update.on_timeout) if has("on_timeout") else policy.on_timeout,
+        wait_no_replica=update.wait_no_replica if has("wait_no_replica") else policy.wait_no_replica,
+        recover_hold_ms=update.recover_hold_ms if has("recover_hold_ms") else policy.recover_hold_ms,
     )
 
 
@@ -259,8 +259,8 @@ def _known(table: dict[int, T], number: int) -> T:
     return table[number]
 
 
-def _rules(given: pb.AckRules) -> tuple[LabelRule, ...]:
-    return tuple(LabelRule(rule.label, rule.value, rule.count) for rule in given.rules)
+def _rules(update: pb.AckRules) -> tuple[LabelRule, ...]:
+    return tuple(LabelRule(rule.label, rule.value, rule.count) for rule in update.rules)
 
 
 def _settings_message(policy: AckPolicy) -> pb.AckSettings:

@@ -1,5 +1,4 @@
-"""What operators are told about the ack policy: who keeps it from being met, and whether a recovery has
-suspended it.
+"""Reports the status of the ack policy: which members block it, and whether a recovery has suspended it.
 
 A cluster that was made from a backup or from one surviving member begins without a policy. Its first members
 publish a `Recovery` that says so. That is shown while the policy is off, unless some member has published
@@ -51,16 +50,16 @@ def pending_recovery(context: ApiContext) -> Recovery | None:
 
 
 def undismissed_recovery(published: Mapping[int, PublishRequest], own: Recovery | None) -> Recovery | None:
-    """`own`: that of this member, which it may not have published yet."""
+    """Return the published recovery, or else this member's `own`; None if an operator has dismissed it."""
     if any(record.has_dismissed_recovery for record in published.values()):
         return None
     return next((record.recovery for record in published.values() if record.HasField("recovery")), own)
 
 
-def suspended_policy(context: ApiContext) -> str:
-    """Return the policy that a recovery has suspended, as flags of `quorumlog ack set`; or ""."""
+def suspended_policy(context: ApiContext) -> str | None:
+    """Return the policy that a recovery has suspended, as flags of `quorumlog ack set`; or None."""
     recovery = pending_recovery(context)
-    return "" if recovery is None else recovery.policy
+    return recovery.policy if recovery is not None and recovery.policy else None
 
 
 def policy_to_back_up(policy: AckPolicy, undismissed: Recovery | None) -> str | None:

@@ -93,7 +93,7 @@ class ClusterService:
         context.admit(call)
         if request.linearizable:
             await context.read_barrier(call)
-        members = self._listed()
+        members = self._member_messages()
         if name := _name_in(call):
             for member in members:
                 if not member.name and bootstrap.has_name(member.ID, name, context.initial_names):
@@ -126,9 +126,11 @@ class ClusterService:
         if not is_learner and voters == {context.replica.node_id}:
             await self._add_second_voter(call, check, change)
         else:
-            await self._make(call, check, change, voters={*voters, *([] if is_learner else [new_id])})
-        member = Member(ID=new_id, peerURLs=self._shown(urls), isLearner=is_learner)
-        return context.with_header(MemberAddResponse(member=member, members=self._listed(added=member)))
+            await self._apply_change(call, check, change, voters={*voters, *([] if is_learner else [new_id])})
+        member = Member(ID=new_id, peerURLs=self._client_facing_urls(urls), isLearner=is_learner)
+        return context.with_header(
+            MemberAddResponse(member=member, members=self._member_messages(added=member))
+        )
 
     async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
         """Remove a member permanently, even if the leader has evicted it already. Its process exits when it
@@ -144,8 +146,8 @@ class ClusterService:
             else:
                 await self._retire(request.ID, _name_in(call), timeout_s)
 
-        await self._make(call, lambda: None, change, voters=self._voters() - {request.ID})
-        return context.with_header(MemberRemoveResponse(members=self._listed(without=request.ID)))
+        await self._apply_change(call, lambda: None, change, voters=self._voters() - {request.ID})
+        return context.with_header(MemberRemoveResponse(members=self._member_messages(without=request.ID)))
 
     async def member_update(self, request: MemberUpdateRequest, call: Call) -> MemberUpdateResponse:
         """Tell the others where a member is reached from now on. The member itself must be told to listen
@@ -161,8 +163,8 @@ class ClusterService:
         async def change(timeout_s: float) -> None:
             await context.replica.update_member(request.ID, urls, timeout_s=timeout_s)
 
-        await self._make(call, check, change)
-        return context.with_header(MemberUpdateResponse(members=self._listed()))
+        await self._apply_change(call, check, change)
+        return context.with_header(MemberUpdateResponse(members=self._member_messages()))
 
     async def member_promote(self, request: MemberPromoteRequest, call: Call) -> MemberPromoteResponse:
         """Make a learner that has caught up a voter."""
@@ -179,8 +181,8 @@ class ClusterService:
                 request.ID, is_strict=context.settings.strict_reconfig_check, timeout_s=timeout_s
             )
 
-        await self._make(call, check, change, voters=self._voters() | {request.ID})
-        return context.with_header(MemberPromoteResponse(members=self._listed()))
+        await self._apply_change(call, check, change, voters=self._voters() | {request.ID})
+        return context.with_header(MemberPromoteResponse(members=self._member_messages()))
 
     async def member_replace(self, request: MemberReplaceRequest, call: Call) -> MemberReplaceResponse:
         """Replace a member by a new one, which is to be started afterwards, in one change."""
@@ -206,14 +208,16 @@ class ClusterService:
 
         voters_before = self._voters()
         voters = voters_before - {request.ID} | {new_id} if request.ID in voters_before else voters_before
-        await self._make(call, check, change, voters=voters)
-        new = Member(ID=new_id, peerURLs=self._shown(urls), isLearner=request.ID not in voters_before)
-        members = self._listed(added=new, without=request.ID)
+        await self._apply_change(call, check, change, voters=voters)
+        new = Member(
+            ID=new_id, peerURLs=self._client_facing_urls(urls), isLearner=request.ID not in voters_before
+        )
+        members = self._member_messages(added=new, without=request.ID)
         return context.with_header(MemberReplaceResponse(member=new, members=members))
 
     # Changes
 
-    async def _make(
+    async def _apply_change(
         self,
         call: Call,
         check: Callable[[], None],
@@ -250,7 +254,7 @@ class ClusterService:
             self._change_lock.release()
 
     async def _retire(self, member_id: int, name: str, timeout_s: float) -> None:
-        """Keep out the machine of the evicted member with this id, or else with this name."""
+        """Prevent an evicted member from rejoining. It is identified by its id, or else by its name."""
         replica, published = self._context.replica, self._context.store.published_members()
         names = {**self._context.initial_names, **{i: each.name for i, each in published.items()}}
         if member_id in replica.removed_members:
@@ -282,7 +286,7 @@ class ClusterService:
                 is_proposed.set()
             await change(timeout_s)
 
-        task = asyncio.ensure_future(self._make(call, check, signalled_change))
+        task = asyncio.ensure_future(self._apply_change(call, check, signalled_change))
         self._unanswered.add(task)
         task.add_done_callback(self._second_voter_added)
         task.add_done_callback(lambda _: is_proposed.set())
@@ -325,7 +329,7 @@ class ClusterService:
         except ValueError:
             raise MEMBER_BAD_URLS.error() from None
 
-    def _shown(self, urls: Iterable[str]) -> Iterable[str]:
+    def _client_facing_urls(self, urls: Iterable[str]) -> Iterable[str]:
         """Return peer URLs as clients know them."""
         return map(shown_with_tls, urls) if self._context.settings.has_peer_tls else urls
 
@@ -346,14 +350,16 @@ class ClusterService:
         new_id = new_member_id(urls, replica.cluster_id, sorted(replica.members), replica.removed_members)
         return bootstrap.id_with_name(new_id, name) if (name := _name_in(call)) else new_id
 
-    def _listed(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
+    def _member_messages(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
         """Return the members by id. Only those in the configuration: published attributes outlive a member.
         `added`: one that may not be in it yet. `without`: one that was removed, although this member may not
         know that yet."""
         published = self._context.store.published_members()
         listed = []
         for member_id, info in self._context.replica.members.items():
-            member = Member(ID=member_id, peerURLs=self._shown(info.peer_urls), isLearner=info.is_learner)
+            member = Member(
+                ID=member_id, peerURLs=self._client_facing_urls(info.peer_urls), isLearner=info.is_learner
+            )
             if member_id in published:
                 member.name = published[member_id].name
                 member.clientURLs.extend(published[member_id].client_urls)

@@ -16,42 +16,40 @@ UNFINISHED: Final = 0
 
 
 class Differences(NamedTuple):
-    """Members, by id."""
+    """The ids of the members whose states have diverged."""
 
     wrong: frozenset[int] = frozenset()
     """Members whose state differs from that of a majority."""
     undecided: frozenset[int] = frozenset()
-    """Members whose states differ while none of these is that of a majority."""
+    """Members whose states differ from each other, where no state has a majority."""
 
-    def about(self, member: int) -> str:
-        """Return in words what is wrong with a member's state; empty if nothing is."""
+    def describe(self, member: int) -> str:
+        """Describe what is wrong with the state of a member that is `wrong` or `undecided`."""
         if member in self.wrong:
             return "its state differs from that of the majority of the members"
-        if member in self.undecided:
-            return "the members' states differ, and none of them is that of a majority"
-        return ""
+        return "the members' states differ, and none of them is that of a majority"
 
 
 def differences(published: Mapping[int, PublishRequest], members: Collection[int]) -> Differences:
     """Return the members whose state differs from the others', by their published hashes."""
-    taken_part = [known for member, known in published.items() if member in members and known.compared]
-    answers = [known for known in taken_part if not is_unfinished(known)]
-    unfinished = Counter(known.compared for known in taken_part if is_unfinished(known))
+    participants = [record for member, record in published.items() if member in members and record.compared]
+    answers = [record for record in participants if not is_unfinished(record)]
+    unfinished = Counter(record.compared for record in participants if is_unfinished(record))
     wrong: set[int] = set()
     undecided: set[int] = set()
-    for number, form in {(known.compared, known.hash_form) for known in answers}:
+    for number, version in {(record.compared, record.hash_form) for record in answers}:
         hashes = {
-            known.member_id: known.state_hash
-            for known in answers
-            if (known.compared, known.hash_form) == (number, form)
+            record.member_id: record.state_hash
+            for record in answers
+            if (record.compared, record.hash_form) == (number, version)
         }
-        usual, votes = Counter(hashes.values()).most_common(1)[0]
+        most_common, votes = Counter(hashes.values()).most_common(1)[0]
         if 2 * votes > len(members):
-            wrong.update(member for member, found in hashes.items() if found != usual)
+            wrong.update(member for member, state_hash in hashes.items() if state_hash != most_common)
         elif votes < len(hashes) and 2 * (votes + unfinished[number]) <= len(members):
             undecided.update(hashes)
     return Differences(frozenset(wrong), frozenset(undecided))
 
 
-def is_unfinished(known: PublishRequest) -> bool:
-    return bool(known.compared) and known.hash_form == UNFINISHED
+def is_unfinished(record: PublishRequest) -> bool:
+    return bool(record.compared) and record.hash_form == UNFINISHED

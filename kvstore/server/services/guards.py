@@ -53,7 +53,7 @@ class Guards:
         self._hinted_s: dict[str, float] = {}
 
     def guard(self, method: AnyMethod) -> AnyMethod:
-        """Return `method` with its rule enforced. `Method.direct` must check by itself."""
+        """Return `method` with its rule enforced. `Method.fast_path` must check by itself."""
         found = RULES[method.path]
         if found is None or method.path in self._open_paths:
             return method

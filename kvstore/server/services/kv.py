@@ -1,8 +1,8 @@
 """etcdserverpb.KV, and its writes in quorumlogpb.Sessions.
 
-This is the general path, which can serve any request. Small ones usually take the fast path in direct.py. The
-two differ only in how they check a request and wait: both propose small writes through write_batches.py, and
-answer through responses.py.
+This is the general path, which can serve any request. Small ones usually take the fast path in fast_path.py.
+The two differ only in how they check a request and wait: both propose small writes through write_batches.py,
+and answer through responses.py.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from kvstore.server.requests import sessions
 from kvstore.server.requests.ack_metadata import ACK_KEY, refuse_ack_options
 from kvstore.server.requests.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.requests.fast_path import DirectKv
+from kvstore.server.requests.fast_path import FastPathKv
 from kvstore.server.requests.responses import get_response, small_range_response, write_response
 from kvstore.slices import Sliced, run_sliced
 from kvstore.state import ValueUnavailable
@@ -62,7 +62,7 @@ STREAM_PAGE_KEYS: Final = 2048
 class KvService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._direct = DirectKv(context)
+        self._fast_path = FastPathKv(context)
 
     def methods(self) -> list[AnyMethod]:
         return [
@@ -70,7 +70,7 @@ class KvService:
                 "/etcdserverpb.KV/Range",
                 RangeRequest,
                 self.range,
-                direct=self._direct.get,
+                fast_path=self._fast_path.get,
                 is_read=lambda _: True,
             ),
             StreamMethod("/etcdserverpb.KV/RangeStream", RangeRequest, self.range_stream, is_bulk=True),
@@ -96,14 +96,14 @@ class KvService:
         def is_read(request: bytes) -> bool:
             return kind == CommandKind.TXN and is_read_only(TxnRequest.FromString(request))
 
-        path, direct = f"/etcdserverpb.KV/{name}", self._direct
+        path, fast_path = f"/etcdserverpb.KV/{name}", self._fast_path
         return (
-            Method(path, request_type, write, direct=partial(direct.write, kind), is_read=is_read),
+            Method(path, request_type, write, fast_path=partial(fast_path.write, kind), is_read=is_read),
             Method(
                 sessions.PATH + name,
                 request_type,
                 in_session,
-                direct=partial(direct.write_in_session, kind),
+                fast_path=partial(fast_path.write_in_session, kind),
                 counted_as=path,
                 is_read=is_read,
             ),

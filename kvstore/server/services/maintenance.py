@@ -40,7 +40,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server.requests import alarms
 from kvstore.server.requests.calls import Call, Method
 from kvstore.server.requests.context import DEADLINE_MARGIN_S, ApiContext, logged_if_applied
-from kvstore.server.requests.disk_admission import reason
+from kvstore.server.requests.disk_admission import describe_shortage
 from kvstore.server.requests.version import etcd_version
 from kvstore.server.services import ack_status
 from kvstore.server.services.differences import differences
@@ -111,11 +111,11 @@ class MaintenanceService:
         response.errors.extend(_delays(status, {i: member.name for i, member in published.items()}))
         for member, shortage in context.shortages.items():
             name = published[member].name if member in published else f"{member:x}"
-            response.errors.append(f"{name}: no space for new writes: {reason(shortage)}")
+            response.errors.append(f"{name}: no space for new writes: {describe_shortage(shortage)}")
         if published:
             found = differences(published, context.replica.members)
             for member in sorted(found.wrong | found.undecided):
-                response.errors.append(f"{published[member].name}: {found.about(member)}")
+                response.errors.append(f"{published[member].name}: {found.describe(member)}")
         response.errors.extend(_alarm_errors(context))
         response.errors.extend(ack_status.status_lines(context))
         if hints := context.hints():
@@ -258,7 +258,8 @@ async def _wait_while(condition: Callable[[], bool]) -> None:
 
 
 def _refuses_writes(context: ApiContext) -> bool:
-    """Whether this member refuses writes for lack of space, or still makes the others refuse them."""
+    """Whether this member refuses writes for lack of space, or its published shortage makes the others do
+    so."""
     published = {} if context.store.is_lost else context.store.published_members()
     own = published.get(context.replica.node_id)
     return bool(context.shortages or (own is not None and own.shortage))

@@ -1,4 +1,4 @@
-"""Changes the record in which this member publishes its attributes (kvstore.tasks.publication)."""
+"""Updates the record in which this member publishes its attributes (kvstore.tasks.publication)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ logger = logging.getLogger(__name__)
 
 
 async def change_published(context: ApiContext, **changed: int) -> bool:
-    """Change fields of this member's PublishRequest, which must exist. Return whether that is known to be
-    done."""
+    """Update fields of this member's existing PublishRequest. Return False if that failed or its outcome is
+    unknown."""
     async with context.publishing:  # otherwise one change would undo another
         try:
             own = context.store.published_members()[context.replica.node_id]
@@ -30,7 +30,8 @@ async def change_published(context: ApiContext, **changed: int) -> bool:
 
 
 async def publish(context: ApiContext, request: PublishRequest) -> bool:
-    """Replace this member's record. Return whether that is known to be done. Raises Stopping."""
+    """Replace this member's record. Return False if that failed or its outcome is unknown. Raises
+    Stopping."""
     timeout_s = context.settings.request_timeout_s
     try:
         await propose_own(context.replica, CommandKind.PUBLISH, request, timeout_s=timeout_s)

@@ -123,7 +123,7 @@ class BoltReader:
     """
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
-        """The database is in the first `size_bytes` of `file`."""
+        """Open the database in the first `size_bytes` of `file`."""
         self._file = file
         self._size_bytes = size_bytes
         self._meta = self._newest_meta()
@@ -148,7 +148,8 @@ class BoltReader:
         return data
 
     def _newest_meta(self) -> Meta:
-        """A crash may have torn one of the two. If that is the first, the page size is unknown."""
+        """Return the newest valid meta page. A crash may have torn one of the two; if that is the first, the
+        page size is unknown."""
         first = self._meta_at(0)
         sizes = (first.page_bytes,) if first else PAGE_SIZES
         valid = [meta for meta in (first, *map(self._meta_at, sizes)) if meta]
@@ -173,7 +174,7 @@ class BoltReader:
         raise SnapshotDamaged(bucket.offset, "a bucket is invalid")
 
     def _page(self, number: int, referrer: int) -> _Node:
-        """`referrer`: the offset of what points to this page."""
+        """Read the header of a page. `referrer`: the offset of what points to this page."""
         if not META_PAGES <= number < self._meta.pages:
             raise SnapshotDamaged(referrer, f"it points to page {number}, which does not exist")
         start = number * self._meta.page_bytes
@@ -253,7 +254,7 @@ class BoltWriter:
     """
 
     def __init__(self, file: BinaryIO, page_bytes: int = PAGE_BYTES, node_pages: int = NODE_PAGES) -> None:
-        """`file` must be empty."""
+        """Write to `file`, which must be empty."""
         self._file = file
         self._page_bytes = page_bytes
         self._node_bytes = node_pages * page_bytes
@@ -263,7 +264,7 @@ class BoltWriter:
         file.seek(self._pages * page_bytes)
 
     def add_bucket(self, name: bytes, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """`entries`: keys and values, in strictly ascending order of the keys."""
+        """Write a bucket. Its `entries` must be in strictly ascending order of their keys."""
         self.root_pages[name] = self._tree(LEAF_PAGE, (_Element(*entry) for entry in entries))
 
     def finish(self) -> int:

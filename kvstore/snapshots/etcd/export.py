@@ -105,8 +105,8 @@ class _Events:
 
 
 def _checked_records(reader: SnapshotReader, on_progress: OnProgress) -> Iterator[Record]:
-    """etcd derives the keys from the events. So the two must agree, which the backup of an unrepaired
-    state may not (kvstore.storage.migrations)."""
+    """Yield the backup's records, and validate them. etcd derives the keys from the events. So the two must
+    agree, which the backup of an unrepaired state may not (kvstore.storage.migrations)."""
     checks = RecordChecks()
     try:
         for shared, records in reader.split_chunks():

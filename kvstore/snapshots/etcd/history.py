@@ -43,7 +43,8 @@ _NO_CHANGE: Final = Change(b"", 0, 0, 0, 0, 0, 0)
 
 
 class History:
-    """Call `load` once, and then query it. Methods raise sqlite3.Error if the temporary file fails."""
+    """An index of etcd's changes. Call `load` once, and then query it. Methods raise sqlite3.Error if the
+    temporary file fails."""
 
     def __init__(self) -> None:
         self._db = sqlite3.connect("")
@@ -61,7 +62,8 @@ class History:
     def load(
         self, changes: Iterable[Change], leases: Iterable[int], compact_revision: int, on_progress: OnProgress
     ) -> None:
-        """Raises SnapshotDamaged if the versions of a key do not follow each other."""
+        """Index the changes, and drop the superseded ones. Raises SnapshotDamaged if the versions of a key do
+        not follow each other."""
         self._db.executemany("INSERT INTO leases VALUES (?)", ((lease,) for lease in leases))
         count = self._db.executemany("INSERT INTO found VALUES (?, ?, ?, ?, ?, ?, ?)", changes).rowcount
 

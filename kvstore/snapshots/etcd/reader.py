@@ -51,7 +51,8 @@ _MAY_LAG: Final = (
 
 
 class EtcdReader:
-    """Has the interface of `SnapshotReader`. Raises SnapshotUnusable, OSError and sqlite3.Error."""
+    """Reads a snapshot of etcd, with the interface of `SnapshotReader`. Raises SnapshotUnusable, OSError and
+    sqlite3.Error."""
 
     def __init__(
         self,
@@ -106,7 +107,7 @@ class EtcdReader:
 
     @property
     def summary(self) -> SnapshotSummary:
-        """Complete once `chunks` has ended."""
+        """A summary of the snapshot, which is complete once `chunks` has ended."""
         return SnapshotSummary(
             self.header,
             self._count,
@@ -241,7 +242,7 @@ class EtcdReader:
         if self._auth != parse_state(None):
             yield keys.META_AUTH, self._auth.SerializeToString()
         for lease in self._leases():
-            yield keys.lease_meta(lease.ID), Lease.begun(lease.TTL, clock_ms=0).packed()
+            yield keys.lease_meta(lease.ID), Lease.started(lease.TTL, clock_ms=0).packed()
         compacted = self.header.compact_revision
         swept = swept_end(compacted)
         if self._history.has_all_changes_of(compacted):
@@ -262,7 +263,7 @@ class EtcdReader:
 
 
 def _compact_revision(meta: dict[bytes, Entry]) -> int:
-    """A compaction takes effect for clients when it is scheduled."""
+    """Return the compact revision. A compaction takes effect for clients as soon as it is scheduled."""
     entries = filter(None, map(meta.get, (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION)))
     revisions = (schema.unpack_revision(entry.value, entry.offset)[0] for entry in entries)
     return max(revisions, default=keys.NO_COMPACTION)

@@ -1,4 +1,4 @@
-"""What etcd keeps in its bbolt database. A snapshot is that database, followed by its SHA-256.
+"""The schema of etcd's bbolt database. A snapshot is that database, followed by its SHA-256.
 
     bucket       key                                        value
     -----------  -----------------------------------------  ------------------------------------------------
@@ -105,7 +105,7 @@ def number_of(entry: Entry | None) -> int:
 
 
 def parse(kind: type[M], data: bytes, offset: int) -> M:
-    """Raises SnapshotDamaged and SnapshotVersionUnknown, with `offset`."""
+    """Parse a protobuf message. Raises SnapshotDamaged and SnapshotVersionUnknown, with `offset`."""
     try:
         message = kind.FromString(data)
     except DecodeError:

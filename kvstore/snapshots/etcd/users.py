@@ -62,7 +62,8 @@ def to_etcd(state: AuthState, on_progress: OnProgress) -> dict[bytes, list[tuple
 
 
 def _etcd_user(user: User) -> auth_pb2.User:
-    """The record may hold the hash of an empty password, with which etcd would let anybody log in."""
+    """Convert a user for etcd. The record may hold the hash of an empty password, with which etcd would let
+    anybody log in."""
     has_password = bool(user.password_hash) and not bcrypt.checkpw(b"", user.password_hash)
     return auth_pb2.User(
         name=user.name.encode(),
@@ -89,7 +90,8 @@ def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) 
 
 
 def _role(entry: Entry, warn: Warn) -> Role:
-    """etcd may have several permissions for the same keys, and grants their union."""
+    """Convert a role from etcd. etcd may have several permissions for the same keys, and grants their
+    union."""
     found = schema.parse(auth_pb2.Role, entry.value, entry.offset)
     for each in found.keyPermission:
         schema.check_fields(each, entry.offset)
@@ -108,7 +110,7 @@ def _role(entry: Entry, warn: Warn) -> Role:
 
 
 def _grants_something(permission: Permission) -> bool:
-    """To etcd, an empty key lies above all others."""
+    """Whether a permission covers any key. To etcd, an empty key lies above all others."""
     has_keys = bool(permission.key) and not request_span(permission.key, permission.range_end).is_empty
     return has_keys and permission.permType in Permission.Type.values()
 

@@ -15,7 +15,7 @@ from kvstore.checking import history_timeline
 from kvstore.checking.acknowledged import State
 from kvstore.checking.history import History, Mark, Put, PutResult, Range, RangeResult
 from kvstore.checking.history_timeline import draw
-from kvstore.checking.timeline import Lane, Moment, Span, Timeline, Verdict, render
+from kvstore.checking.timeline import Moment, Span, Timeline, Verdict, render
 from kvstore.checking.verdict import Evidence, check_history
 from tests.kvstore.checking.page import Page
 from tests.support.histories import A, B, Scribe, kv, random_run
@@ -128,12 +128,11 @@ def test_an_empty_history_has_a_picture_too() -> None:
     assert (data["total"], data["lanes"]) == (1, [])
 
 
-def test_lanes_for_others_bands_and_moments() -> None:
-    """A report without a history draws this: the leaders, above the observations of clients."""
-    lanes = [Lane("leader", is_band=True), Lane("client 1")]
-    spans = [Span(1, 200, 300, "refused", "put"), Span(0, 100, 900, "band2", "n1, term 2")]
+def test_spans_are_sorted_by_lane_and_times_count_from_the_start() -> None:
+    lanes = ["leader", "client 1"]
+    spans = [Span(1, 200, 300, "refused", "put"), Span(0, 100, 900, "ok", "n1, term 2")]
     timeline = Timeline("T", Verdict("fine", "good"), lanes=lanes, spans=spans, moments=[Moment(150, "cut")])
     data = Page(render(timeline)).data
-    assert data["lanes"] == [{"name": "leader", "is_band": True}, {"name": "client 1", "is_band": False}]
+    assert data["lanes"] == [{"name": "leader"}, {"name": "client 1"}]
     assert data["spans"]["title"] == ["n1, term 2", "put"]
     assert data["marks"] == [{"at": 50, "text": "cut"}]

@@ -60,7 +60,7 @@ async def test_lives_that_have_left_no_trace_are_listed(client: Client, key: str
 async def test_the_last_change_is_found_by_reads(client: Client, key: str) -> None:
     async def last_change() -> int:
         newest = (await client.put("elsewhere")).header.revision
-        return await client._past(None).last_change(*prefix_range(key), start, newest)
+        return await client._history_reader(None).last_change(*prefix_range(key), start, newest)
 
     start = (await client.put("elsewhere")).header.revision
     assert await last_change() == start
@@ -172,7 +172,7 @@ async def test_a_stream_that_breaks_within_a_revision_repeats_nothing() -> None:
             for each in next(streams):
                 yield each
 
-    past = changes.Past(None, lambda _: nullcontext(Calls()), 1)
+    past = changes.HistoryReader(None, lambda _: nullcontext(Calls()), 1)
     async with aclosing(past.changes((b"a", b"z"), 3, 5, response_bytes_max=100, fragment=True)) as found:
         assert [kv.key async for kv in found] == [b"a", b"b", b"c"]
 

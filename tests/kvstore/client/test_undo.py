@@ -380,7 +380,9 @@ async def test_scattered_changes_are_read_in_runs(client: Client, key: str) -> N
         puts = (Put(f"{key}{number:03}") for number in range(0, 100, step))
         return (await client.txn(Txn().then(*puts))).header.revision
 
-    runs = changes.changed_keys(client._past(None), prefix_range(key), await put_every(1), await put_every(2))
+    runs = changes.changed_keys(
+        client._history_reader(None), prefix_range(key), await put_every(1), await put_every(2)
+    )
     assert [len(run) async for run in runs] == [50]
 
 

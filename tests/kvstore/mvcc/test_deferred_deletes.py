@@ -470,7 +470,7 @@ async def test_on_a_full_disk_it_needs_no_space_for_tombstones(store: Store) -> 
     """They wait for space, or for a compaction that makes them superfluous."""
     filled(store, 3000)
     store._db = written = BytesPut(store._db)
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     [result] = fill(store, DELETE_ALL)
     assert await deleted(store, result) == 3000
     hashes = await store.hash_all(), await store.hash_revisions(0)
@@ -494,9 +494,9 @@ async def test_on_a_full_disk_it_needs_no_space_for_tombstones(store: Store) -> 
 async def test_tombstones_are_written_once_there_is_space(store: Store) -> None:
     filled(store, 1000)
     store.start()
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     fill(store, DELETE_ALL)
-    store.note_space(is_short=False)
+    store.report_space(is_short=False)
     await until(lambda: tombstones(store, store.revision) == 1000)
 
 
@@ -527,7 +527,7 @@ async def test_a_compaction_in_the_middle_of_the_tombstones(store: Store, slices
 def test_a_full_disk_delays_only_a_limited_number(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "RANGE_TOMBSTONES_MAX", 3)
     filled(store, 6000)
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     fill(store, *(DeleteRangeRequest(key=b"k00%d" % i, range_end=b"k00%d" % (i + 1)) for i in range(6)))
     assert len(store._range_tombstones) == 3
     assert all(each.count == 0 for each in store._range_tombstones), "only the oldest need space"

@@ -265,12 +265,12 @@ def test_the_end_of_the_next_lease_waits_for_space_while_the_keys_of_the_last_on
     while written_revision(store) < store.revision:
         store.sweep_slice()
     fill(store, *lease, PutRequest(key=b"a"))
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     before = asyncio.run(store.hash_all())
     while len(store._range_tombstones) == 2:
         store.sweep_slice()
         assert asyncio.run(store.hash_all()) == before
-    store.note_space(is_short=False)
+    store.report_space(is_short=False)
     sweep_all(store)
     assert living(store) == [b"a"] and not leased_records(store)
     assert asyncio.run(store.hash_all()) == before
@@ -282,30 +282,30 @@ def test_the_end_of_the_next_lease_waits_for_space_while_the_keys_of_the_last_on
 def test_a_lease_ends_after_its_time_and_not_before(store: Store) -> None:
     fill(store, grant(7, 2), PutRequest(key=b"a", lease=7))
     passes(store, 2000 + ADVANCE_MS_MAX - 1)
-    assert store.leases.over(9) == []
+    assert store.leases.expired(9) == []
     do(store, expire(7))
     assert living(store) == [b"a"], "whoever says that its time is over, the log knows better"
     passes(store, 1)
-    assert store.leases.over(9) == [7]
+    assert store.leases.expired(9) == [7]
     do(store, expire(7))
-    assert living(store) == [] and store.leases.over(9) == []
+    assert living(store) == [] and store.leases.expired(9) == []
 
 
 def test_a_renewal_comes_before_the_end_that_was_proposed(store: Store) -> None:
     fill(store, grant(7, 2), PutRequest(key=b"a", lease=7))
     passes(store, 5000)
-    assert store.leases.over(9) == [7]
+    assert store.leases.expired(9) == [7]
     assert fill(store, renew(7), expire(7))[0] == Renewed(2, (2,))
-    assert living(store) == [b"a"] and store.leases.over(9) == []
+    assert living(store) == [b"a"] and store.leases.expired(9) == []
     passes(store, 5000)
-    assert store.leases.over(9) == [7]
+    assert store.leases.expired(9) == [7]
 
 
 def test_each_of_them_ends_in_a_revision_of_its_own(store: Store) -> None:
     fill(store, *(grant(i, 1) for i in (1, 2, 3)), *(PutRequest(key=b"%d" % i, lease=i) for i in (1, 2)))
     passes(store, 5000)
     before = store.revision
-    assert do(store, expire(*store.leases.over(9), 99)) == before + 2
+    assert do(store, expire(*store.leases.expired(9), 99)) == before + 2
 
 
 @pytest.mark.parametrize(
@@ -334,24 +334,24 @@ def test_leases_survive_a_restart(store: Store, tmp_path: Path) -> None:
     store.close()
     again = Store(store._path)
     assert again.leases.clock_ms == 12_000 and again.leases.ids() == [8, 7, 9]
-    assert again.leases.over(9) == [8] and keys(again, 7) == [b"a"]
+    assert again.leases.expired(9) == [8] and keys(again, 7) == [b"a"]
     again.close()
 
 
 def test_a_backlog_of_expired_leases_is_taken_from_both_ends() -> None:
     table = LeaseTable()
     for lease_id in range(1, 8):
-        table.update(lease_meta(lease_id), Lease.begun(lease_id, 0).packed())
+        table.update(lease_meta(lease_id), Lease.started(lease_id, 0).packed())
     table.update(META_LEASE_CLOCK, META_NUMBER.pack(9000))
-    assert [table.over(count) for count in (1, 4, 9)] == [[1], [1, 2, 6, 7], [1, 2, 3, 4, 5, 6, 7]]
+    assert [table.expired(count) for count in (1, 4, 9)] == [[1], [1, 2, 6, 7], [1, 2, 3, 4, 5, 6, 7]]
 
 
 def test_revoked_leases_leave_no_memory_behind() -> None:
     table = LeaseTable()
-    table.update(lease_meta(1), Lease.begun(10, 0).packed())
+    table.update(lease_meta(1), Lease.started(10, 0).packed())
     for lease_id in range(2, 5 * STALE_ENTRIES_MAX):
-        table.update(lease_meta(lease_id), Lease.begun(TTL_S_MAX, 0).packed())
+        table.update(lease_meta(lease_id), Lease.started(TTL_S_MAX, 0).packed())
         table.update(lease_meta(lease_id), None)
     assert len(table._expiries) <= STALE_ENTRIES_MAX + 2
     table.update(META_LEASE_CLOCK, META_NUMBER.pack(11_000))
-    assert table.over(9) == [1]
+    assert table.expired(9) == [1]

@@ -215,14 +215,14 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(slices=st.integers(1, 3), is_disk_full=st.booleans())
     def remove_some(self, slices: int, is_disk_full: bool) -> None:
         before = self.hashes()
-        self.store.note_space(is_short=is_disk_full)
+        self.store.report_space(is_short=is_disk_full)
         for _ in range(slices):
             self.store.sweep_slice()
             assert self.hashes() == before
             self.read_every_revision()
         for late, deleted in self.late.items():
             assert self.loop.run_until_complete(self.store.deleted(late)) == deleted
-        self.store.note_space(is_short=False)
+        self.store.report_space(is_short=False)
 
     @rule()
     def write_down(self) -> None:

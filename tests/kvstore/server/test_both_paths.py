@@ -152,7 +152,9 @@ CASES = {
         WRITES, "corrupt", lambda member: setattr(member.context, "differing", {LocalReplica.node_id})
     ),
     "full disk": Case(
-        WRITES - {"delete"}, "space exceeded", lambda member: member.context.room.update((), is_short=True)
+        WRITES - {"delete"},
+        "space exceeded",
+        lambda member: member.context.disk_admission.update((), is_short=True),
     ),
     "too large": Case(WRITES, "too large", settings={"max_request_bytes": 4}),
     "too many operations": Case({"plain txn", "txn that reads"}, "too many op", settings={"max_txn_ops": 0}),

@@ -78,7 +78,7 @@ async def test_a_read_waits_for_a_barrier_that_begins_after_it(
         if not is_direct:
             return asyncio.ensure_future(method.handler(request, LocalCall(request.SerializeToString())))
         call = DirectCall()
-        assert method.direct(request.SerializeToString(), call)
+        assert method.fast_path(request.SerializeToString(), call)
         return call.reply
 
     async with asyncio.timeout(DEADLINE_S):

@@ -7,11 +7,11 @@ import asyncio
 import pytest
 
 from kvstore.errors import ApiError
-from kvstore.mvcc.answer_limits import ANSWERS_BYTES_MAX
+from kvstore.mvcc.response_limits import RESPONSES_BYTES_MAX
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server import ApiContext, answer, build_methods
 from kvstore.server.requests import large_writes
-from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, Limit
+from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, DiskLimit
 from kvstore.server.services import backups
 from raft import OutcomeUnknown, Overloaded
 from tests.support.kvstore.helpers import everything, fill
@@ -66,24 +66,24 @@ def outcomes(*requests, after_50_s=lambda: None):
 def test_a_read_waits_for_memory_until_its_deadline(context, timeout_s):
     fill(context.store, *(PutRequest(key=b"%d" % i, value=LARGE.value) for i in range(50)))
     download = LocalCall()
-    assert context.share_for(download).try_grow(ANSWERS_BYTES_MAX)
+    assert context.share_for(download).try_grow(RESPONSES_BYTES_MAX)
     read = outcome(context, everything(), timeout_s)
     assert outcomes(read, after_50_s=download.sent_callbacks[0]) == [OK]
 
 
 def test_a_write_waits_for_garbage_collection_until_its_deadline(context):
-    room = context.room
-    room.update([Limit(1, context.store.written_bytes, is_collecting=True)], is_short=False)
+    room = context.disk_admission
+    room.update([DiskLimit(1, context.store.written_bytes, is_collecting=True)], is_short=False)
     writes = [outcome(context, SMALL, timeout_s) for timeout_s in (60, 40, None)]
     assert outcomes(*writes, after_50_s=lambda: room.update([], is_short=False)) == [OK, TOO_MANY, TOO_MANY]
 
 
 def test_a_write_waits_for_disk_space_that_another_has_reserved(context):
-    room, needed_bytes = context.room, DISK_BYTES_PER_BYTE * SMALL.ByteSize()
-    room.update([Limit(needed_bytes, context.store.written_bytes)], is_short=False)
+    room, needed_bytes = context.disk_admission, DISK_BYTES_PER_BYTE * SMALL.ByteSize()
+    room.update([DiskLimit(needed_bytes, context.store.written_bytes)], is_short=False)
 
     async def reserve():
-        with room.taken(needed_bytes, 0):
+        with room.reserve(needed_bytes, 0):
             await asyncio.sleep(5)
 
     assert outcomes(reserve(), outcome(context, SMALL)) == [None, OK]

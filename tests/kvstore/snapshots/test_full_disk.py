@@ -22,13 +22,13 @@ async def test_a_full_disk_ends_backups(store: Store) -> None:
     fill(store, *(PutRequest(key=b"%d" % i, value=bytes(200_000)) for i in range(20)))
     backup = store.backup(1, 2, 3)
     await anext(backup)
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     assert await anext(backup) is not None
-    store.note_space(is_short=True, is_critical=True)
+    store.report_space(is_short=True, is_critical=True)
     assert not store._database._views
     with pytest.raises(ApiError, match="the backup is incomplete"):
         await anext(backup)
-    store.note_space(is_short=False)
+    store.report_space(is_short=False)
     assert [piece async for piece in store.backup(1, 2, 3)]
 
 
@@ -48,12 +48,12 @@ async def test_a_full_disk_ends_hashes(store: Store, monkeypatch: pytest.MonkeyP
             *(asyncio.create_task(work) for work in (store.hash_all(), store.hash_revisions(0))),
         ]
         await until(lambda: len(store._full_scans) == 3)
-        store.note_space(is_short=True, is_critical=True)
+        store.report_space(is_short=True, is_critical=True)
         assert not store._database._views
         for each in hashes:
             with pytest.raises(ApiError, match="the state is not hashed"):
                 await each
-    store.note_space(is_short=False)
+    store.report_space(is_short=False)
     assert await store.hash_in_background() == (await store.hash_all())[0]
 
 
@@ -66,7 +66,7 @@ async def test_on_a_full_disk_the_tables_of_a_reader_go_when_it_leaves(
     store.flush()
     store.start()
     view = store._view()
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     fill(store, DeleteRangeRequest(key=b"0", range_end=b"a"))
     fill(store, CompactionRequest(revision=store.revision))
     await store.wait_swept(store.revision)
@@ -78,5 +78,5 @@ async def test_on_a_full_disk_the_tables_of_a_reader_go_when_it_leaves(
         full.setattr(sweeper, "disk_usage", lambda _: SimpleNamespace(free=0))
         full.setattr(store._sweeper, "_sync", None)  # it would fail, and end the member
         store._sweeper._discard()
-    store.note_space(is_short=True)
+    store.report_space(is_short=True)
     await until(lambda: store.size_bytes() < 1_000_000)

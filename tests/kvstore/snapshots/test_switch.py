@@ -372,7 +372,7 @@ async def test_a_store_that_is_closed_in_the_middle(tmp_path: Path, other: Store
         sink.finish()
     again = Store(store._path)
     assert again.applied_index == (other.applied_index if stage == "committed" else 1000)
-    assert again.has_set_aside() == (stage == "committed")
+    assert again.has_retained_states() == (stage == "committed")
     again.remove_damaged()
     assert slots(again) == [os.path.basename(active_slot(store._path))]
     again.close()

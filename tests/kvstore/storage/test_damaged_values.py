@@ -67,9 +67,9 @@ def test_what_was_set_aside_goes_when_the_state_is_whole_again(tmp_path: Path) -
     (slot / "CORRUPT").write_bytes(b"a read met it\n")
     store = open_or_rebuild(str(path))
     fill(store, PutRequest(key=b"k"))
-    assert slot.is_dir() and store.has_set_aside()
+    assert slot.is_dir() and store.has_retained_states()
     store.remove_damaged()
-    assert not slot.exists() and not store.has_set_aside()
+    assert not slot.exists() and not store.has_retained_states()
     store.close()
     Store(str(path)).close()
 
@@ -84,5 +84,5 @@ def test_a_wipe_keeps_what_was_set_aside(tmp_path: Path) -> None:
     Store.wipe(str(tmp_path))
     assert list(tmp_path.iterdir()) == [slot]
     store = Store(str(tmp_path))
-    assert store.applied_index == 0 and store.has_set_aside()
+    assert store.applied_index == 0 and store.has_retained_states()
     store.close()

@@ -116,7 +116,7 @@ async def test_the_sweep_gets_only_so_far_ahead_of_a_merge(store, monkeypatch, i
     may_merge = threading.Event()
     monkeypatch.setattr(store._sweeper, "_compact_backlog", lambda full: may_merge.wait(DEADLINE_S))
     fill(store, *[PutRequest(key=b"a")] * 100, compact_request(101))
-    store.note_space(is_short=is_space_short)
+    store.report_space(is_short=is_space_short)
     store.start()
     await until(lambda: store._sweeper._is_suspended)
     assert sum(1 for _ in store._db.iterator(start=EVENT, stop=EVENT_END)) == 100 - removed

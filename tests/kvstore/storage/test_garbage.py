@@ -55,9 +55,9 @@ def test_dense_files_are_rewritten_only_as_far_as_necessary(garbage_max, chosen)
 
 async def test_a_collection_is_due_once_the_garbage_exceeds_the_room(large):
     due = large._sweeper._collector.is_due
-    large.note_space(is_short=False, room_bytes=10 * STORED_BYTES)
+    large.report_space(is_short=False, room_bytes=10 * STORED_BYTES)
     assert not due() and large.usage().can_free_space
-    large.note_space(is_short=False, room_bytes=10 * STORED_BYTES - 1)
+    large.report_space(is_short=False, room_bytes=10 * STORED_BYTES - 1)
     assert due()
     await collect(large)
     assert value_bytes(large) == 20 * STORED_BYTES
@@ -68,13 +68,13 @@ async def test_garbage_that_was_left_is_collected_when_the_room_shrinks(large):
     await collect(large)
     assert value_bytes(large) == 30 * STORED_BYTES
     large.start()
-    large.note_space(is_short=False, room_bytes=STORED_BYTES)
+    large.report_space(is_short=False, room_bytes=STORED_BYTES)
     await until(lambda: value_bytes(large) == 20 * STORED_BYTES)
 
 
 async def test_garbage_that_cannot_be_freed_keeps_nobody_busy(large, monkeypatch):
     monkeypatch.setattr(collector, "disk_usage", lambda _: SimpleNamespace(free=STORED_BYTES))
-    large.note_space(is_short=False, room_bytes=0)
+    large.report_space(is_short=False, room_bytes=0)
     await collect(large)
     assert large.usage().garbage_bytes == 10 * STORED_BYTES
     assert not large._sweeper._collector.is_due() and not large._sweeper._collector.can_free_space
@@ -119,7 +119,7 @@ async def test_a_file_that_is_too_large_to_copy_is_moved_in_pieces(large, full_d
         flush()
 
     large._sweeper._collector._flush = crash_and_flush
-    large.note_space(is_short=True)
+    large.report_space(is_short=True)
     await collect(large)
     assert (value_bytes(large), large.usage().garbage_bytes) == (20 * STORED_BYTES, 0)
     assert max(peaks) <= 34 * STORED_BYTES and data_records(large) == before
@@ -131,7 +131,7 @@ async def test_a_file_that_is_too_large_to_copy_is_moved_in_pieces(large, full_d
 async def test_no_file_is_truncated_under_a_reader(large, full_disk):
     before = list(large._db.iterator())
     with large._db.iterator() as reader:
-        large.note_space(is_short=True)
+        large.report_space(is_short=True)
         await collect(large)
         assert list(reader) == before
         assert not large._sweeper._collector.is_due()
@@ -141,7 +141,7 @@ async def test_no_file_is_truncated_under_a_reader(large, full_disk):
 
 async def test_no_file_is_truncated_that_a_copy_shares(large, full_disk, tmp_path):
     os.link(value_files(large)[0], tmp_path / "shared")
-    large.note_space(is_short=True)
+    large.report_space(is_short=True)
     await collect(large)
     assert (tmp_path / "shared").stat().st_size == 30 * STORED_BYTES
 
@@ -158,7 +158,7 @@ async def test_the_bytes_in_use_leave_out_garbage_also_after_a_restart(large):
 
 async def test_small_values_are_flushed_and_merged_when_there_is_no_room(store):
     def is_settled():
-        store.note_space(is_short=False, room_bytes=0)
+        store.report_space(is_short=False, room_bytes=0)
         usage = store.usage()
         return usage.pending_bytes < 15_000 and not usage.can_free_space
 

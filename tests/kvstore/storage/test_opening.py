@@ -148,7 +148,7 @@ def test_open_or_rebuild_leaves_a_state_that_opens_and_keeps_the_old_one(state):
 @pytest.mark.parametrize("is_verifiable", [True, False])
 def test_a_marked_state_opens_again_only_if_its_fault_is_provably_gone(state, is_verifiable):
     with closing(Store(str(state))) as store:
-        store.condemn("Corruption: block checksum mismatch" if is_verifiable else "its hash differs")
+        store.mark_corrupt("Corruption: block checksum mismatch" if is_verifiable else "its hash differs")
     table = tables(str(state))[0]
     flip(table, 10)
     with closing(open_provisionally(str(state))) as store:

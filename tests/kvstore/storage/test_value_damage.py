@@ -467,5 +467,5 @@ async def test_the_scrub_reports_a_corrupt_table_without_ending_the_member(other
     flip(tables(other._path)[0], 20_000)
     with closing(Store(other._path)) as again:
         await again._sweeper.scrub.scrub()
-        assert "checksum" in again.damage.in_tables and again.get_nowait(BAD)
+        assert "checksum" in again.damage.table_corruption and again.get_nowait(BAD)
         assert again.answer_query(queries.intact_query(1)) == queries.NO

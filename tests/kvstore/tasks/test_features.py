@@ -47,7 +47,7 @@ def peer(context: ApiContext, tmp_path):
     """The state of the other member, which runs. Both have a value that grows in format 5."""
     with closing(Store(str(tmp_path / "peer"))) as made:
         context.replica.stores[PEER] = made
-        made.format_obstacle = ""
+        made.fits_newest_format = True
         fill(context.store, CURRENT, COMPRESSIBLE)
         context.store.flush()
         yield made
@@ -105,7 +105,7 @@ async def test_a_state_without_large_values_switches_however_full_it_is(context:
         context.store, CURRENT, *(PutRequest(key=b"%d" % i, value=Random(i).randbytes(500)) for i in range(9))
     )
     set_quota(context, 1000)
-    context.room.own_bytes = 0
+    context.disk_admission.own_headroom_bytes = 0
     assert await Features(context).advance()
 
 
@@ -114,7 +114,7 @@ async def test_the_format_waits_until_it_fits_here(context: ApiContext, peer, li
     store, task = context.store, Features(context)
     store.estimate_newest_format = estimate = AsyncMock(wraps=store.estimate_newest_format)
     set_quota(context, 500_000 if limit == "quota" else 0)
-    context.room.own_bytes = 500_000 if limit == "disk" else math.inf
+    context.disk_admission.own_headroom_bytes = 500_000 if limit == "disk" else math.inf
     assert store.answer_query(queries.FITS_NEWEST_FORMAT) == queries.NO
     for _ in range(3):
         assert not await task.advance()
@@ -122,27 +122,27 @@ async def test_the_format_waits_until_it_fits_here(context: ApiContext, peer, li
     assert store.answer_query(queries.FITS_NEWEST_FORMAT) == queries.NO
     assert limit in await reported(context) and caplog.text.count("keeps its old storage format") == 1
     set_quota(context, 0)
-    context.room.own_bytes = math.inf
+    context.disk_admission.own_headroom_bytes = math.inf
     assert await task.advance() and not await reported(context) and estimate.call_count == 1
 
 
-@pytest.mark.parametrize("verdict", ["down", None, "no space"])
+@pytest.mark.parametrize("verdict", ["down", "no space"])
 async def test_the_format_waits_until_it_fits_elsewhere(context: ApiContext, peer, verdict) -> None:
-    task, peer.format_obstacle = Features(context), verdict
+    task, peer.fits_newest_format = Features(context), False
     if verdict == "down":
         context.replica.stores.clear()
     assert not await task.advance() and context.store.format == 2
     assert context.store.answer_query(queries.FITS_NEWEST_FORMAT) == queries.YES
-    context.replica.stores[PEER], peer.format_obstacle = peer, ""
+    context.replica.stores[PEER], peer.fits_newest_format = peer, True
     assert await task.advance()
 
 
 async def test_a_state_that_has_grown_since_it_fitted_is_estimated_again(context: ApiContext, peer) -> None:
     set_quota(context, 2_000_000)
-    task, peer.format_obstacle = Features(context), "no space"
+    task, peer.fits_newest_format = Features(context), False
     assert not await task.advance() and not context.store.format_obstacle
     fill(context.store, *(PutRequest(key=b"more %d" % i, value=b"x" * 100_000) for i in range(20)))
-    peer.format_obstacle = ""
+    peer.fits_newest_format = True
     assert not await task.advance() and "quota" in context.store.format_obstacle
 
 
@@ -170,7 +170,7 @@ async def test_the_estimate_is_repeated(context: ApiContext, peer, cause, monkey
 )
 def test_the_grown_state_must_fit_the_quota_and_the_disk(quota_bytes, room_bytes, cure) -> None:
     found = obstacle(Estimate(1_000_000, 9_000_000, 8_500_000), quota_bytes, room_bytes)
-    assert cure in found and bool(found) == bool(cure)
+    assert cure in found if cure else found is None
 
 
 async def test_the_previous_release_finds_what_it_reads(context: ApiContext) -> None:

@@ -41,7 +41,7 @@ class Member:
     def proposals(self, store: Store) -> list[LeaseCommand]:
         clock_ms = store.leases.clock_ms
         passed_ms = self.stopwatch.passed_ms(clock_ms, self.now_s)
-        proposals = [LeaseCommand(expire=Leases(ids=store.leases.over(3)))]
+        proposals = [LeaseCommand(expire=Leases(ids=store.leases.expired(3)))]
         if passed_ms:
             proposals.append(LeaseCommand(time=LeaseTime(from_ms=clock_ms, to_ms=clock_ms + passed_ms)))
         return proposals
@@ -178,7 +178,7 @@ class Clocked:
         for _ in range(count):
             await self.tick()
             for _ in range(1000):  # no thread or timer takes part
-                if self.replica.leader != self.replica.node_id or not self.store.leases.over(1):
+                if self.replica.leader != self.replica.node_id or not self.store.leases.expired(1):
                     break
                 await asyncio.sleep(0)
 

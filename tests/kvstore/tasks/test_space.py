@@ -28,13 +28,13 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.server import ApiContext, answer, build_methods
 from kvstore.server.requests import alarms
 from kvstore.server.requests import disk_admission as room
-from kvstore.server.requests.disk_admission import Limit, Shortage
+from kvstore.server.requests.disk_admission import DiskLimit, Shortage
 from kvstore.server.services.published import change_published
 from kvstore.storage.leveldb import compact_range
 from kvstore.storage.usage import Usage
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
-from kvstore.tasks.space import Space, SpaceLimits, SpaceWatch
+from kvstore.tasks.space import Space, SpaceLimits, SpaceMonitor
 from raft import NoQuorum
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica, LocalStatus
@@ -118,7 +118,7 @@ class Member:
         self.context = ApiContext(store, self.replica)
         self.methods = build_methods(self.context)
         self.space = PLENTY
-        self.watch = SpaceWatch(self.context, LIMITS, lambda: self.space)
+        self.watch = SpaceMonitor(self.context, LIMITS, lambda: self.space)
 
     async def ask(self, path: str, request) -> bytes:
         return await answer(self.methods[f"/etcdserverpb.{path}"], LocalCall(request.SerializeToString()))
@@ -153,7 +153,7 @@ def txn(put_in: str) -> TxnRequest:
 async def test_only_what_adds_to_the_state_is_refused(member: Member) -> None:
     assert await member.takes_writes()
     member.space = FULL
-    await member.watch.look()
+    await member.watch.check()
     assert not await member.takes_writes()
     for branch in ("success", "failure", "child"):
         with pytest.raises(ApiError, match="space exceeded"):
@@ -164,16 +164,16 @@ async def test_only_what_adds_to_the_state_is_refused(member: Member) -> None:
     await member.ask("KV/DeleteRange", DeleteRangeRequest(key=b"k"))
     await member.ask("KV/Compact", CompactionRequest(revision=revision))
     member.space = PLENTY
-    await member.watch.look()
+    await member.watch.check()
     assert await member.takes_writes()
 
 
 async def test_space_is_cleared_before_writes_are_refused(member: Member) -> None:
     told: list[bool] = []
-    watch = SpaceWatch(member.context, LIMITS, lambda: member.space, told.append)
+    watch = SpaceMonitor(member.context, LIMITS, lambda: member.space, told.append)
     for free_bytes in (10_000, 1400, 1400, 10_000, 10_000):
         member.space = Space(free_bytes)
-        await watch.look()
+        await watch.check()
     assert told == [False, True, True, False, False]
     assert await member.takes_writes()
 
@@ -204,7 +204,7 @@ async def test_any_member_counts_while_it_is_there(member: Member, monkeypatch: 
     connected = {OTHER}
     monkeypatch.setattr(replica, "status", lambda: LocalStatus(connected=frozenset(connected)))
 
-    await member.watch.look()
+    await member.watch.check()
     assert not await member.takes_writes()
     status = StatusResponse.FromString(await member.ask("Maintenance/Status", StatusRequest()))
     assert status.errors == [
@@ -218,11 +218,11 @@ async def test_any_member_counts_while_it_is_there(member: Member, monkeypatch: 
     assert not await member.takes_writes()
 
     connected.clear()
-    await member.watch.look()
+    await member.watch.check()
     assert await member.takes_writes()
     connected.add(OTHER)
     replica.members = {own: LocalMember(())}
-    await member.watch.look()
+    await member.watch.check()
     assert await member.takes_writes()
 
 
@@ -233,9 +233,11 @@ async def test_the_others_know_how_much_room_a_small_disk_has(
     own = replica.node_id
     replica.members = {own: LocalMember(()), OTHER: LocalMember(())}
     replica.node_id = OTHER
-    small = SpaceWatch(ApiContext(member.store, replica), LIMITS, lambda: Space(LIMITS.reserve_bytes + 5000))
+    small = SpaceMonitor(
+        ApiContext(member.store, replica), LIMITS, lambda: Space(LIMITS.reserve_bytes + 5000)
+    )
     await publish_member(small._context, "n5", ())
-    await small.look()
+    await small.check()
     assert small._needs_publishing()
     assert await change_published(small._context, room_bytes=5000)
     assert not small._needs_publishing()
@@ -243,15 +245,17 @@ async def test_the_others_know_how_much_room_a_small_disk_has(
     replica.node_id = own
     monkeypatch.setattr(replica, "status", lambda: LocalStatus(connected=frozenset({OTHER})))
     member.space = Space(free_bytes=1 << 40)
-    await member.watch.look()
-    assert not member.context.room.is_plenty
-    assert 2400 < member.context.room.left_bytes() <= 5000 / 2  # the other one may use the same
+    await member.watch.check()
+    assert not member.context.disk_admission.is_unlimited
+    assert (
+        2400 < member.context.disk_admission.remaining_bytes() <= 5000 / 2
+    )  # the other one may use the same
     await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(300)))
-    assert member.context.room.left_bytes() < 5000 / 2 - 600
+    assert member.context.disk_admission.remaining_bytes() < 5000 / 2 - 600
     with pytest.raises(ApiError, match="space exceeded"):
         await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(1000)))
     replica.node_id = OTHER
-    await small.look()
+    await small.check()
     assert small._needs_publishing()  # the others think that there is less
 
 
@@ -262,25 +266,25 @@ async def test_puts_go_on_until_the_reserve_is_reached(trio: Trio, size_bytes: i
     for number, member in trio.members.items():
         member.watch._limits, member.space = SpaceLimits(reserve_bytes), Space(reserve_bytes + 1)
         member.watch._step_aside = None
-        await trio.look(number)
+        await trio.check(number)
         await trio.publish(number)
-    await trio.look(1)
+    await trio.check(1)
     await writer.ask("KV/Put", PutRequest(key=b"k", value=bytes(size_bytes)))
     trio.members[3].space = Space(reserve_bytes - 1)
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(1, 2)
+    await trio.check(1, 2)
     assert [each.context.shortages for each in trio.members.values()] == [{3: Shortage.DISK}] * 3
 
 
 async def test_the_room_is_published_again_although_the_own_estimate_is_right(member: Member) -> None:
     """The estimate of a member that counts more bytes for the same writes would otherwise reach zero."""
     member.space = Space(101_000)
-    await member.watch.look()
+    await member.watch.check()
     assert await member.watch._publish()
     await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(6000)))
     member.space = Space(71_000)
-    await member.watch.look()
+    await member.watch.check()
     assert member.watch._needs_publishing() and await member.watch._publish()
     assert not member.watch._needs_publishing()
 
@@ -300,12 +304,12 @@ async def test_a_request_that_is_refused_for_its_size_is_reported_and_blocks_no_
     member: Member, end: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    await member.watch.look()
+    await member.watch.check()
     with pytest.raises(ApiError, match="space exceeded"):
         await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(2000)))
     assert alarms.in_force(member.context) == {AlarmType.NOSPACE}
     assert "has no room for a large request. Smaller writes" in caplog.text
-    await member.watch.look()
+    await member.watch.check()
     assert member.context.shortages == {member.replica.node_id: Shortage.LARGE_REQUEST}
     assert not member.watch._own_shortage and not alarms.blocking(member.context)
     member.context.differing = frozenset({OTHER})  # so that writes are checked against the alarms
@@ -314,7 +318,7 @@ async def test_a_request_that_is_refused_for_its_size_is_reported_and_blocks_no_
         member.space = Space(2 * PLENTY.free_bytes)
     else:
         monkeypatch.setattr(room, "REFUSAL_REPORTED_S", 0)
-    await member.watch.look()
+    await member.watch.check()
     assert not member.context.shortages and "there is space again" in caplog.text
 
 
@@ -322,14 +326,14 @@ async def test_a_disk_that_cannot_be_measured_changes_nothing(
     member: Member, caplog: pytest.LogCaptureFixture
 ) -> None:
     member.space = FULL
-    await member.watch.look()
+    await member.watch.check()
 
     def fail() -> Space:
         raise OSError(5, "Input/output error")
 
-    blind = SpaceWatch(member.context, LIMITS, fail)
-    await blind.look()
-    await blind.look()
+    blind = SpaceMonitor(member.context, LIMITS, fail)
+    await blind.check()
+    await blind.check()
     assert caplog.text.count("cannot tell how much space there is") == 1
 
 
@@ -357,7 +361,7 @@ class Trio:
 
     async def look(self, *numbers: int) -> None:
         for number in numbers:
-            await self.members[number].watch.look()
+            await self.members[number].watch.check()
 
     async def publish(self, *numbers: int) -> None:
         for number in numbers:
@@ -376,44 +380,44 @@ async def trio(store: Store) -> Trio:
 @pytest.mark.parametrize("space", [FULL, Space(LIMITS.reserve_bytes + 1)])
 async def test_a_full_minority_holds_up_no_write(trio: Trio, space: Space) -> None:
     trio.members[3].space = space
-    await trio.look(3)
+    await trio.check(3)
     assert not trio.aside, "not before the log says so"
     await trio.publish(3)
-    await trio.look(1, 2, 3)
+    await trio.check(1, 2, 3)
     assert trio.aside == ([3] if space is FULL else [])
     assert [await member.takes_writes() for member in trio.members.values()] == [True] * 3
 
 
 async def test_a_member_with_a_smaller_disk_counts_towards_the_majority(trio: Trio) -> None:
     trio.members[1].space = Space(5 * LIMITS.reserve_bytes)
-    await trio.look(1)
+    await trio.check(1)
     await trio.publish(1)
     trio.members[3].space = FULL
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(2, 3)
+    await trio.check(2, 3)
     assert trio.aside == [3] and await trio.members[2].takes_writes()
     trio.members[1].space = FULL
-    await trio.look(1)
+    await trio.check(1)
     assert trio.aside == [3], "the majority needs the first one now"
 
 
 async def test_a_member_publishes_that_it_is_short_before_it_steps_aside(trio: Trio) -> None:
     for space in (Space(5 * LIMITS.reserve_bytes), FULL):
         trio.members[3].space = space
-        await trio.look(3, 3)
+        await trio.check(3, 3)
         assert not trio.aside
         await trio.publish(3)
-    await trio.look(3)
+    await trio.check(3)
     assert trio.aside == [3]
 
 
 async def test_two_of_three_that_are_full_at_once_both_stay(trio: Trio) -> None:
     trio.members[2].space = trio.members[3].space = FULL
     for _ in range(2):  # each counts on the other, and then takes that back
-        await trio.look(2, 3)
+        await trio.check(2, 3)
         await trio.publish(2, 3)
-    await trio.look(1, 2, 3)
+    await trio.check(1, 2, 3)
     assert not trio.aside and not await trio.members[1].takes_writes()
 
 
@@ -424,23 +428,23 @@ async def test_a_full_member_stays_if_the_majority_needs_it(trio: Trio, other: s
     else:
         trio.members[3].replica.members[2] = LocalMember((), 0, True)
     trio.members[3].space = FULL
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(1, 3)
+    await trio.check(1, 3)
     assert not trio.aside and not await trio.members[1].takes_writes()
 
 
 async def test_the_quota_stays_cluster_wide(trio: Trio) -> None:
     trio.members[3].space = Space(PLENTY.free_bytes, LIMITS.quota_bytes)
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(1, 3)
+    await trio.check(1, 3)
     assert not trio.aside and not await trio.members[1].takes_writes()
 
 
 async def test_a_restart_keeps_what_was_published_about_the_disk(trio: Trio, store: Store) -> None:
     trio.members[3].space = FULL
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
     await publish_member(trio.members[3].context, "n3", ("http://moved",))
     assert store.published_members()[3].room_until_aside_bytes
@@ -457,26 +461,26 @@ async def test_a_write_waits_for_the_collection_on_another_member(trio: Trio, mo
     trio.connected = {1, 3}  # so that member 3 cannot stop serving
     trio.members[3].space = FULL
     has_garbage(trio, monkeypatch, 100)
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(1)
+    await trio.check(1)
     assert not writer.context.shortages
     monkeypatch.setattr(writer.context, "timeout_s", lambda *_: 600.0)
     writing = asyncio.create_task(writer.takes_writes())
-    await until(lambda: writer.context.room._waiting)
+    await until(lambda: writer.context.disk_admission._waiting)
     trio.members[3].space = Space(1 << 40) if is_freed else FULL
     has_garbage(trio, monkeypatch, 0)
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(1)
+    await trio.check(1)
     assert await writing is is_freed
 
 
 async def test_a_write_that_a_collection_holds_up_for_too_long_may_be_retried(member, monkeypatch) -> None:
-    waiting = member.context.room
-    waiting.update([Limit(1, member.store.written_bytes, is_collecting=True)], is_short=False)
+    waiting = member.context.disk_admission
+    waiting.update([DiskLimit(1, member.store.written_bytes, is_collecting=True)], is_short=False)
     await waiting.wait(100, timeout_s=0.01)
-    with pytest.raises(ApiError, match="too many requests"), waiting.taken(100, 1):
+    with pytest.raises(ApiError, match="too many requests"), waiting.reserve(100, 1):
         pass
     monkeypatch.setattr(room, "WAITING_REQUESTS_MAX", 0)
     with pytest.raises(ApiError, match="too many requests"):
@@ -487,11 +491,11 @@ async def test_a_write_waits_for_the_measurement_of_what_others_may_have_taken(m
     monkeypatch.setattr(room, "MEASUREMENT_WAIT_S", 600)
     monkeypatch.setattr(member.context, "timeout_s", lambda *_: 600.0)
     member.space = Space(LIMITS.reserve_bytes + 2000)
-    await member.watch.look()
+    await member.watch.check()
     await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(350)))
     writing = asyncio.create_task(member.ask("KV/Put", PutRequest(key=b"k", value=bytes(350))))
-    await until(lambda: member.context.room._waiting)
-    await member.watch.look()
+    await until(lambda: member.context.disk_admission._waiting)
+    await member.watch.check()
     await writing
 
 
@@ -499,15 +503,15 @@ async def test_a_write_waits_for_the_measurement_of_what_others_may_have_taken(m
 async def test_a_member_collects_before_it_steps_aside(trio: Trio, monkeypatch, is_critical) -> None:
     trio.members[3].space = FULL
     has_garbage(trio, monkeypatch, 100)
-    await trio.look(3)
+    await trio.check(3)
     await trio.publish(3)
-    await trio.look(1, 3)
+    await trio.check(1, 3)
     assert not trio.aside and await trio.members[1].takes_writes()
     if is_critical:
         trio.members[3].space = Space(LIMITS.reserve_bytes // 2 - 1)
     else:
         has_garbage(trio, monkeypatch, 0)
-    await trio.look(3)
+    await trio.check(3)
     assert trio.aside == [3]
 
 
@@ -515,17 +519,17 @@ async def test_no_shortage_begins_while_a_merge_writes_tables(member: Member, mo
     member.space = FULL
     monkeypatch.setattr(member.store, "table_file_bytes", iter([100, 200, 200]).__next__)
     for is_short in (False, False, True):
-        await member.watch.look()
+        await member.watch.check()
         assert bool(member.context.shortages) is is_short
 
 
 async def test_garbage_does_not_make_equal_disks_unequal(trio: Trio, monkeypatch) -> None:
     for number, member in trio.members.items():
         member.space = Space(2000 if number == 3 else 5000)
-    await trio.look(1, 2)
+    await trio.check(1, 2)
     await trio.publish(1, 2)
     has_garbage(trio, monkeypatch, 3000)
-    await trio.look(3)
+    await trio.check(3)
     assert not trio.members[3].watch._steps_aside
 
 
@@ -539,14 +543,14 @@ async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member,
     put(range(100))
     store.flush()
     quota_bytes = int(store.usage().in_use_bytes / 0.85)
-    watch = SpaceWatch(member.context, SpaceLimits(0, quota_bytes), lambda: Space(1 << 40))
+    watch = SpaceMonitor(member.context, SpaceLimits(0, quota_bytes), lambda: Space(1 << 40))
 
     async def is_short_once_settled() -> bool:
-        await watch.look()
+        await watch.check()
         while store._sweeper._is_reclaiming or store._sweeper._is_collecting:
             assert not member.context.shortages
             await asyncio.sleep(0.005)
-            await watch.look()
+            await watch.check()
         return bool(member.context.shortages)
 
     store.start()
@@ -558,7 +562,7 @@ async def test_live_data_can_use_most_of_the_quota_under_updates(member: Member,
     assert store.usage().size_bytes < quota_bytes
     put(range(100, 140))
     while not member.context.shortages:
-        await watch.look()
+        await watch.check()
 
 
 @pytest.mark.parametrize("history", ["overwritten", "deleted", "live", "deleted after the compaction"])
@@ -570,22 +574,22 @@ async def test_compacting_superseded_history_ends_a_shortage_before_the_sweep(me
         if first % 500 == 490:
             store.flush()
     compact_range(store._db, LATEST, LATEST_END)  # merges the two tables, as LevelDB does in a large store
-    watch = SpaceWatch(member.context, SpaceLimits(0, store.usage().in_use_bytes), lambda: Space(1 << 40))
-    await watch.look()
+    watch = SpaceMonitor(member.context, SpaceLimits(0, store.usage().in_use_bytes), lambda: Space(1 << 40))
+    await watch.check()
     assert not await member.takes_writes()
     revision = store.revision + (history == "deleted")
     if "deleted" in history:
         fill(store, DeleteRangeRequest(key=b"0", range_end=b"a"))
     fill(store, CompactionRequest(revision=revision))
-    await watch.look()
+    await watch.check()
     assert await member.takes_writes() == (history in ("overwritten", "deleted"))
 
 
 async def test_a_write_is_admitted_as_soon_as_the_end_of_a_shortage_is_published(trio: Trio) -> None:
     for space in (Space(1 << 40, LIMITS.quota_bytes), Space(1 << 40)):
-        await trio.look(1)
+        await trio.check(1)
         trio.members[3].space = space
-        await trio.look(3)
+        await trio.check(3)
         await trio.publish(3)
     assert trio.members[1].context.shortages and await trio.members[1].takes_writes()
 
@@ -601,8 +605,8 @@ async def test_a_restart_keeps_the_verdict_on_the_quota_until_the_garbage_is_kno
     with closing(Store(str(tmp_path))) as store:
         member = Member(store)
         member.space = Space(PLENTY.free_bytes)
-        await member.watch.look()
+        await member.watch.check()
         assert bool(member.context.shortages) == bool(before)
         await collect(store)
-        await member.watch.look()
+        await member.watch.check()
         assert not await member.takes_writes()

@@ -201,7 +201,7 @@ async def test_a_corrupt_table_is_given_up_only_once_a_majority_is_intact(cluste
 
 async def test_a_damaged_state_makes_way_for_a_snapshot_once_a_majority_is_intact(cluster, caplog):
     await cluster.forget_log()
-    cluster.stores[3].condemn("a table is corrupt")
+    cluster.stores[3].mark_corrupt("a table is corrupt")
     await cluster.stop(3)
     asked, set_aside = deny_being_intact(cluster.stores[2]), cluster.path / "state3" / "slot-000001"
     await cluster.start(3, has_space=lambda: not set_aside.exists())

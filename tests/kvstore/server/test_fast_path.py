@@ -21,7 +21,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.server.requests import fast_path as direct
+from kvstore.server.requests import fast_path
 from kvstore.server.requests.calls import APPLIED_KEY
 from kvstore.server.requests.context import ApiContext
 from kvstore.store import Store
@@ -75,14 +75,14 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     taken: list[str] = []
 
     def watch(name: str) -> None:
-        usual = getattr(direct.DirectKv, name)
+        usual = getattr(fast_path.FastPathKv, name)
 
         def note(self: Any, *arguments: Any) -> Any:
             is_taken = usual(self, *arguments)
             taken.extend([name] * is_taken)
             return is_taken
 
-        monkeypatch.setattr(direct.DirectKv, name, note)
+        monkeypatch.setattr(fast_path.FastPathKv, name, note)
 
     watch("write")
     watch("get")
@@ -223,7 +223,7 @@ async def test_a_direct_get_tells_a_member_that_it_has_caught_up(tmp_path: Path)
     store = Store(str(tmp_path))
     context, call = ApiContext(store, LocalReplica(store)), Waiting()
     context.access.has_caught_up = False
-    assert direct.DirectKv(context).get(get(b"a"), call)
+    assert fast_path.FastPathKv(context).get(get(b"a"), call)
     await until(lambda: call.answers)
     assert context.access.is_open
     store.close()
@@ -255,11 +255,11 @@ class Waiting:
 
 async def test_only_so_many_gets_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of clients that have gone wait, too. Others go the usual way, which has a limit of its own."""
-    monkeypatch.setattr(direct, "WAITING_MAX", 2)
+    monkeypatch.setattr(fast_path, "WAITING_MAX", 2)
     store = Store(str(tmp_path))
     replica, confirmed = LocalReplica(store), asyncio.Event()
     monkeypatch.setattr(replica, "read_barrier", lambda timeout_s: confirmed.wait())
-    kv, calls = direct.DirectKv(ApiContext(store, replica)), [Waiting() for _ in range(4)]
+    kv, calls = fast_path.FastPathKv(ApiContext(store, replica)), [Waiting() for _ in range(4)]
     for call, is_taken in zip(calls, [True, True, False], strict=False):
         assert kv.get(get(b"a"), call) is is_taken
         await asyncio.sleep(0)

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError
-from kvstore.mvcc import answer_limits
-from kvstore.mvcc.answer_limits import AnswerMemory, AnswerShare
+from kvstore.mvcc import response_limits as response_limits
+from kvstore.mvcc.response_limits import ResponseMemory, ResponseShare
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.server import ApiContext, answer, build_methods
 from kvstore.store import Store
@@ -21,22 +21,22 @@ LARGE = 100_000
 
 @pytest.fixture(autouse=True)
 def limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answer_limits, "SMALL_BYTES", 1000)
-    monkeypatch.setattr(answer_limits, "MEDIUM_BYTES", 10_000)
-    monkeypatch.setattr(answer_limits, "HEADROOM_BYTES", 20_000)
-    monkeypatch.setattr(answer_limits, "ANSWERS_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(response_limits, "SMALL_BYTES", 1000)
+    monkeypatch.setattr(response_limits, "MEDIUM_BYTES", 10_000)
+    monkeypatch.setattr(response_limits, "HEADROOM_BYTES", 20_000)
+    monkeypatch.setattr(response_limits, "RESPONSES_BYTES_MAX", 1_000_000)
 
 
 def test_a_share_grows_while_there_is_memory_and_is_given_back() -> None:
-    memory = AnswerMemory()
+    memory = ResponseMemory()
     sent: list[Callable[[], None]] = []
-    first, second = (AnswerShare(memory, sent.append) for _ in range(2))
+    first, second = (ResponseShare(memory, sent.append) for _ in range(2))
     assert first.try_grow(1000)
     assert not memory.taken_bytes and not sent  # a small answer costs no accounts
     assert first.try_grow(700_000)
     assert second.try_grow(299_000)
     assert not second.try_grow(1)
-    assert AnswerShare(memory, sent.append).try_grow(1000)
+    assert ResponseShare(memory, sent.append).try_grow(1000)
     [first_sent, second_sent] = sent
     first_sent()
     assert second.try_grow(1)
@@ -46,7 +46,7 @@ def test_a_share_grows_while_there_is_memory_and_is_given_back() -> None:
 
 async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store, monkeypatch) -> None:
     """For ranges, sorted ranges, and ranges in a txn. Small answers are not counted."""
-    monkeypatch.setattr(answer_limits, "WAITING_READS_MAX", 0)
+    monkeypatch.setattr(response_limits, "WAITING_READS_MAX", 0)
     fill(store, *(PutRequest(key=b"%d" % i, value=bytes(LARGE)) for i in range(6)))
     methods = build_methods(ApiContext(store, LocalReplica(store)))
 
@@ -71,9 +71,9 @@ async def test_reads_that_are_not_sent_yet_hold_their_memory(store: Store, monke
 
 
 def test_large_responses_leave_headroom_for_medium_ones() -> None:
-    memory = AnswerMemory()
+    memory = ResponseMemory()
     sizes = 1_000_000, 10_001, 10_000, 10_000, 10_000
-    granted = [AnswerShare(memory, lambda _: None).try_grow(size) for size in sizes]
+    granted = [ResponseShare(memory, lambda _: None).try_grow(size) for size in sizes]
     assert granted == [True, False, True, True, False]
 
 
@@ -121,7 +121,7 @@ async def test_reads_wait_for_memory_and_return_the_same(store, read):
 
 @pytest.mark.parametrize("is_granted", [False, True])
 async def test_the_queue_is_limited_and_a_cancelled_read_leaves_it(store, monkeypatch, is_granted):
-    monkeypatch.setattr(answer_limits, "WAITING_READS_MAX", 1)
+    monkeypatch.setattr(response_limits, "WAITING_READS_MAX", 1)
     member = Member(store)
     _, send = await member.read_unsent(everything())
     waiting = asyncio.create_task(member.read(everything()))
@@ -144,8 +144,8 @@ async def test_a_read_that_can_never_fit_is_not_told_to_retry(store):
 
 
 async def test_a_read_does_not_miss_memory_that_is_freed_just_before_it_waits():
-    memory, sent = AnswerMemory(), []
-    other, share = (AnswerShare(memory, sent.append) for _ in range(2))
+    memory, sent = ResponseMemory(), []
+    other, share = (ResponseShare(memory, sent.append) for _ in range(2))
     assert other.try_grow(1_000_000)
 
     async def read():

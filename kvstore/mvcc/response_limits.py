@@ -1,7 +1,7 @@
 """A memory budget for all responses together, while they are built and sent.
 
 Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
-machine's memory. So each takes a share of `AnswerMemory` as it grows, and releases it when it is sent.
+machine's memory. So each takes a share of `ResponseMemory` as it grows, and releases it when it is sent.
 Small responses are not counted.
 
 A read that exhausts the budget frees its share, waits until more than that is free, and starts over. Since a
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
 
-ANSWERS_BYTES_MAX: Final = 640 * MIB
+RESPONSES_BYTES_MAX: Final = 640 * MIB
 """The budget for keys and values: enough for the largest possible response and a few others. A response takes
 twice its size while it is joined into one message."""
 
@@ -36,17 +36,17 @@ WAITING_READS_MAX: Final = 4096
 
 
 def _budget_for(size_bytes: int) -> int:
-    return ANSWERS_BYTES_MAX + (HEADROOM_BYTES if size_bytes <= MEDIUM_BYTES else 0)
+    return RESPONSES_BYTES_MAX + (HEADROOM_BYTES if size_bytes <= MEDIUM_BYTES else 0)
 
 
-class AnswerMemory:
+class ResponseMemory:
     """The memory that all responses of one member have reserved."""
 
     __slots__ = ("taken_bytes", "waiting")
 
     def __init__(self) -> None:
         self.taken_bytes = 0
-        self.waiting: dict[AnswerShare, asyncio.Event] = {}
+        self.waiting: dict[ResponseShare, asyncio.Event] = {}
         """In the order of arrival."""
 
     def free(self, size_bytes: int) -> None:
@@ -57,13 +57,14 @@ class AnswerMemory:
                 self.waiting.pop(share).set()
 
 
-class AnswerShare:
-    """One response's reservation in `AnswerMemory`."""
+class ResponseShare:
+    """One response's reservation in `ResponseMemory`."""
 
     __slots__ = ("_is_exhausted", "_memory", "_size_bytes", "_taken_bytes", "_when_sent")
 
-    def __init__(self, memory: AnswerMemory, when_sent: Callable[[Callable[[], None]], None]) -> None:
-        """`when_sent` registers a function to call once the answer is sent, or will never be."""
+    def __init__(self, memory: ResponseMemory, when_sent: Callable[[Callable[[], None]], None]) -> None:
+        """Start with nothing reserved. `when_sent` registers a function to call once the answer is sent, or
+        will never be."""
         self._memory = memory
         self._when_sent = when_sent
         self._size_bytes = 0

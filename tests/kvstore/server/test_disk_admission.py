@@ -15,7 +15,7 @@ from kvstore.pb.election_pb2 import CampaignRequest, LeaderKey, ProclaimRequest
 from kvstore.pb.lock_pb2 import LockRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest
 from kvstore.server import ApiContext, answer, build_methods
-from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, FREE_DELETE_BYTES, Limit
+from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, FREE_DELETE_BYTES, DiskLimit
 from kvstore.store import Store
 from tests.support.kvstore.helpers import DELETE_ALL, fill, filled
 from tests.support.kvstore.replicas import LocalCall, LocalMember, LocalReplica
@@ -37,10 +37,10 @@ class Member:
 
     def has_room(self, room_bytes: int) -> None:
         self.store.finish_write()  # the room is what is left after all earlier writes
-        self.context.room.update([Limit(room_bytes, self.store.written_bytes)], is_short=False)
+        self.context.disk_admission.update([DiskLimit(room_bytes, self.store.written_bytes)], is_short=False)
 
     def is_full(self) -> None:
-        self.context.room.update([Limit(1, self.store.written_bytes)], is_short=True)
+        self.context.disk_admission.update([DiskLimit(1, self.store.written_bytes)], is_short=True)
 
     async def ask(self, path: str, request: Any) -> str:
         """Return why the request was refused, or nothing."""
