@@ -33,7 +33,7 @@ from kvstore.mvcc.scans import Record, Scan, filtered, in_slices
 from kvstore.mvcc.view import SnapshotView
 
 JOB_BYTES: Final = 1024 * 1024
-"""How much the thread gets at a time, since handing over a job takes the event loop's time."""
+"""How much the hashing thread gets at a time. Handing over a job costs the event loop time."""
 
 
 def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None) -> Scan:

@@ -111,13 +111,13 @@ PLANTED_BUGS: Final = {
     # The clock of the leases moves twice a second. So it is late when a lease is renewed.
     "a lease does not get the time that its clock is late": PlantedBug(
         Lease,
-        "begun",
+        "started",
         classmethod(lambda cls, ttl_s, clock_ms: cls(ttl_s, clock_ms + ttl_s * 1000)),
         "leases",
     ),
     # It has decided that before the renewal, and its command comes after it.
     "a deposed leader revokes a lease that was renewed": PlantedBug(
-        Lease, "is_over", lambda lease, clock_ms: True, "leases", {"faults": ("pause", "isolation")}
+        Lease, "is_expired", lambda lease, clock_ms: True, "leases", {"faults": ("pause", "isolation")}
     ),
     # The first attempt was committed, and its member died before it answered.
     "a write that is retried in its session is executed again": PlantedBug(
@@ -135,7 +135,7 @@ PLANTED_BUGS: Final = {
     ),
     "leases end late": PlantedBug(
         Lease,
-        "begun",
+        "started",
         classmethod(lambda _, ttl_s, clock_ms, begun=Lease.started: begun(ttl_s, clock_ms + 2000)),
         "leases",
     ),

@@ -25,9 +25,9 @@ from kvstore.errors import ApiError, Code
 ITEMS_MAX: Final = 50_000
 """The most objects, lists and fields in a body. It bounds the time and the memory that parsing takes."""
 DEPTH_MAX: Final = 100
-"""Of nested messages, as in protobuf's own parsers."""
+"""The deepest nesting of messages, as in protobuf's own parsers."""
 NUMBER_CHARACTERS_MAX: Final = 40
-"""Twice what 64 bits need. The time to convert a number grows with the square of its length."""
+"""The longest number: twice what 64 bits need. Conversion takes time quadratic in the length."""
 REASON_CHARACTERS_MAX: Final = 200
 
 _DECODER: Final = json.JSONDecoder(parse_int=str.encode, parse_float=str.encode)

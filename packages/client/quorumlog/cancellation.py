@@ -1,7 +1,6 @@
 """Lets a block send its last request although its task is cancelled.
 
 asyncio can cancel a task while it leaves the block. anyio, and so FastAPI, cancels every later `await` too.
-
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ from tests.support.kvstore.replicas import GENERAL_PATH, LocalMember
 
 DENIED, ANONYMOUS, INVALID = "permission denied", "user name is empty", "invalid auth token"
 RECORD = RESERVED + b"1"
-BOTH_PATHS = pytest.mark.parametrize("path", [(), GENERAL_PATH], ids=["direct", "general"])
+BOTH_PATHS = pytest.mark.parametrize("path", [(), GENERAL_PATH], ids=["fast", "general"])
 
 
 def put(key: bytes, **fields) -> pb.PutRequest:

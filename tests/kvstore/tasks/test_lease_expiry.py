@@ -123,12 +123,12 @@ def test_no_lease_ends_early_and_all_end(tmp_path: Path, seed: int) -> None:
 
 
 PLANTS: dict[str, tuple[str, Any]] = {
-    "a deposed leader revokes": ("is_over", lambda lease, clock_ms: True),
+    "a deposed leader revokes": ("is_expired", lambda lease, clock_ms: True),
     "a lease ends early": (
-        "begun",
+        "started",
         classmethod(lambda cls, ttl_s, clock_ms: cls(ttl_s, clock_ms + ttl_s * 300)),
     ),
-    "no lease ends": ("is_over", lambda lease, clock_ms: False),
+    "no lease ends": ("is_expired", lambda lease, clock_ms: False),
 }
 
 

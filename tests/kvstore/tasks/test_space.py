@@ -291,7 +291,7 @@ async def test_the_room_is_published_again_although_the_own_estimate_is_right(me
 
 def test_the_overshoot_does_not_make_equal_disks_unequal(trio: Trio, store: Store) -> None:
     watch = trio.members[3].watch
-    watch._judge(FULL, Usage(), 0)
+    watch._evaluate(FULL, Usage(), 0)
     store.published_at = dict.fromkeys((1, 2), store.written_bytes)
     for free_bytes, can in ((1499, False), (1500, True)):
         room_bytes = LIMITS.room_bytes(Space(free_bytes), before=0)
