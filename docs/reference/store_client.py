@@ -21,7 +21,7 @@ SECTIONS: Final = {
     "Operations": ("operations", "key_ranges"),
     "Results": ("results", "watch"),
     "History and undo": ("history", "undo"),
-    "Leases, locks and services": ("lease", "lock", "sync_lock", "service", "registry"),
+    "Leases, locks and services": ("lease", "lock", "service", "registry"),
     "Semi-sync": ("acks", "ack_policy"),
     "Users and roles": ("auth",),
     "Errors": ("errors", "connection"),

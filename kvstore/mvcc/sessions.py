@@ -162,7 +162,7 @@ def _is_large(value: bytes) -> bool:
 
 def _encode(result: Result) -> bytes:
     if isinstance(result, PlainOutcome):
-        return _NUMBER.pack(_PLAIN_TXN, result.before) + result.became
+        return _NUMBER.pack(_PLAIN_TXN, result.before) + result.outcomes
     if isinstance(result, DeferredDelete):
         return _NUMBER.pack(_DEFERRED_DELETE, result.revision)
     if isinstance(result, ApiError):

@@ -7,11 +7,10 @@ from random import Random
 
 import pytest
 
-from kvstore.pb.rpc_pb2 import CompactionRequest, PutRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, DefragmentRequest, PutRequest
 from kvstore.server import ApiContext
 from kvstore.server.requests.disk_admission import Shortage
 from kvstore.server.services import maintenance
-from kvstore.server.services.maintenance import defragment
 from kvstore.server.services.published import change_published
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
@@ -27,6 +26,10 @@ class TimedCall(LocalCall):
 
     def time_left_s(self) -> float | None:
         return self._left_s
+
+
+async def defragment(context: ApiContext, call: LocalCall) -> None:
+    await maintenance.MaintenanceService(context).defragment(DefragmentRequest(), call)
 
 
 @pytest.fixture
