@@ -35,6 +35,7 @@ class Log:
     `faults`."""
 
     command_kinds = ()
+    ack_wait_s = 0.0
 
     def __init__(self, takes_s: float = 0.01) -> None:
         self.takes_s = [takes_s]

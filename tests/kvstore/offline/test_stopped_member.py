@@ -91,7 +91,7 @@ async def test_the_only_voter_serves_reads_and_refuses_writes(
         await replica.read_barrier(timeout_s=1)
         assert replica.status().leader == replica.leader == replica.node_id == 0xA1
         with pytest.raises(ApiError, match="the disk of this member is full"):
-            await replica.propose(put(LAST + 1), timeout_s=1)
+            replica.propose_nowait(put(LAST + 1), timeout_s=1)
 
 
 async def test_one_of_several_voters_shows_what_is_committed_and_no_linearizable_read(

@@ -13,7 +13,7 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc.keys import EVENT, LATEST
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from kvstore.server.requests.disk_admission import Limit, Room
+from kvstore.server.requests.disk_admission import DiskAdmission, DiskLimit
 from kvstore.slices import run_at_once
 from kvstore.storage import plyvel
 from kvstore.storage.errors import StateFailed
@@ -190,9 +190,9 @@ def test_members_are_read_again_only_after_one_has_published(store: Store) -> No
 
 
 def test_it_takes_its_room_on_a_disk_that_is_nearly_full(store: Store) -> None:
-    room = Room(store, count_members=lambda: 1, on_refusal=lambda: None)
-    room.update([Limit(10_000, store.written_bytes)], is_short=False)
-    assert room.left_bytes() < 10_000
+    room = DiskAdmission(store, count_members=lambda: 1, on_refusal=lambda: None)
+    room.update([DiskLimit(10_000, store.written_bytes)], is_short=False)
+    assert room.remaining_bytes() < 10_000
 
 
 def test_it_is_written_before_space_is_reclaimed(store: Store) -> None:

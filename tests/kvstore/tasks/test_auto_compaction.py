@@ -47,8 +47,11 @@ class Log:
         self.compactions: list[int] = []
         self.failure: Exception | None = None
 
-    async def propose(self, command: bytes, /, *, timeout_s: float) -> object:
+    async def propose_nowait(
+        self, command: bytes, /, *, timeout_s: float, waits_for_acks: bool, **_
+    ) -> object:
         assert timeout_s == 7.0
+        assert not waits_for_acks, "an unmet ack policy would make a compaction look failed"
         self.compactions.append(CompactionRequest.FromString(command[1:]).revision)
         if self.failure is not None:
             raise self.failure
@@ -148,12 +151,4 @@ async def test_what_failed_is_tried_at_the_next_look() -> None:
     assert await running.step(10) == [21]
     running.log.failure = None
     assert await running.step() == [121]
-    await running.stop()
-
-
-async def test_a_compaction_that_fewer_members_have_than_asked_for_is_one() -> None:
-    running = Running("periodic", 100)
-    running.log.failure = raft.PolicyUnmet(0, 7, acked=1, needed=2)
-    assert await running.step(10) == [1]
-    assert await running.step(9) == [], "it is not tried again"
     await running.stop()

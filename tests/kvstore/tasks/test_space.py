@@ -311,7 +311,7 @@ async def test_a_request_that_is_refused_for_its_size_is_reported_and_blocks_no_
     assert "has no room for a large request. Smaller writes" in caplog.text
     await member.watch.check()
     assert member.context.shortages == {member.replica.node_id: Shortage.LARGE_REQUEST}
-    assert not member.watch._own_shortage and not alarms.blocking(member.context)
+    assert not member.watch._blocking_shortage and not alarms.blocking(member.context)
     member.context.differing = frozenset({OTHER})  # so that writes are checked against the alarms
     assert await member.takes_writes()
     if end == "room":
@@ -359,7 +359,7 @@ class Trio:
             )
             member.watch._step_aside = lambda own=number: self.aside.append(own)
 
-    async def look(self, *numbers: int) -> None:
+    async def check(self, *numbers: int) -> None:
         for number in numbers:
             await self.members[number].watch.check()
 

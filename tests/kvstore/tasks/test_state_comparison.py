@@ -108,7 +108,7 @@ class Cluster:
     def put(self, key: str) -> bytes:
         return encode_command(CommandKind.PUT, PutRequest(key=key.encode(), value=b"v").SerializeToString())
 
-    async def propose(self, command: bytes, *, timeout_s: float) -> None:
+    async def propose_nowait(self, command: bytes, *, timeout_s: float, **_) -> None:
         others = [self.put(f"at {self.index}")] if self.is_busy else []
         self.apply([*self.before, *others, command, *others])  # the place in the log decides, not the time
 
@@ -122,7 +122,7 @@ class Cluster:
             node_id=member,
             leader=1,
             members=range(1, len(self.stores) + 1),
-            propose=self.propose,
+            propose_nowait=self.propose_nowait,
             status=lambda: SimpleNamespace(connected=self.connected),
         )
         context = self.contexts[member] = SimpleNamespace(

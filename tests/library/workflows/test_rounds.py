@@ -39,6 +39,7 @@ class HeldStore:
     """Plays the log, etcd or the coordinator. Writes take turns at one CPU, and then cross the network."""
 
     command_kinds = ()
+    ack_wait_s = 0.0
 
     def __init__(self, round_s: float, work_s: float = 0.0) -> None:
         self.round_s, self.work_s = round_s, work_s
