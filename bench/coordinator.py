@@ -51,6 +51,7 @@ from bench.interpreter import mismatch
 from bench.reports import columns, ratio, ratios
 from bench.restate_system import Installation, Restate, is_isolated
 from bench.runner import Result, positive_int, progress
+from bench.transaction_models import MODELS
 from bench.transaction_systems import (
     STEPS,
     WORKFLOW,
@@ -63,7 +64,6 @@ from bench.transaction_systems import (
     System,
     idle_participant,
 )
-from quorumlog_cli.bench.transactions import MODELS
 
 SCHEMA = "quorumlog-bench-coordinator/2"
 IN_FLIGHT = (1, 32, 256)

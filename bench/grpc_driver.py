@@ -1,5 +1,7 @@
 """Runs the Python load generator (quorumlog_cli/bench/driver.py) in one or several processes.
 
+It uses one of two gRPC clients. grpcio's needs 250 to 400 us of CPU time per request, so one process sends at
+most about 3,000 requests per second, which is less than a cluster can serve. ngrpc's needs about half that.
 More processes generate more load as long as cores are idle.
 """
 
@@ -13,22 +15,40 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from multiprocessing.synchronize import Barrier
 from typing import Any
 
-from quorumlog_cli.bench.driver import DriverError, Part, drive, preload
-from quorumlog_cli.bench.figures import Figures, Options
-from quorumlog_cli.bench.loops import Tally
+import grpc.aio
+
+import ngrpc
+from bench.figures import Figures, Options
+from bench.open_loop import run_open
+from bench.request_mix import MixedRequests
+from quorumlog_cli.bench.driver import DriverError, connect, preload
+from quorumlog_cli.bench.loops import Send, Tally, run_closed
 
 START_TIMEOUT_S = 30.0
 REPORT_S = 0.5
+CLIENTS: dict[str, Any] = {"grpc": grpc.aio, "ngrpc": ngrpc}
+"""The gRPC client of each driver. Both modules have the same API."""
+
+
+@dataclass(slots=True)
+class Part:
+    """The results of one process."""
+
+    tally: Tally
+    seconds: float
+    cpu_cores: float
 
 
 def measure(options: Options, driver: str = "grpc") -> Figures:
     """Run one measurement with the client "grpc" or "ngrpc". Raises DriverError if it cannot be run."""
     if options.mix.only != "put":
-        asyncio.run(preload(options, driver))
+        requests = _requests(options, options.seed)
+        asyncio.run(preload(options.endpoints[0], requests, options.timeout_s, CLIENTS[driver]))
     if options.processes > 1:
         parts = _run_processes(options, driver)
     else:
@@ -162,3 +182,67 @@ def _run(options: Options, driver: str, number: int, tally: Tally, barrier: Barr
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(drive(options, driver, tally, number, wait_for_others))
+
+
+def share(total: int, parts: int, number: int) -> int:
+    """Split `total` into almost equal parts. Return the size of the part with this number."""
+    return total // parts + (number < total % parts)
+
+
+async def drive(
+    options: Options,
+    driver: str,
+    tally: Tally,
+    number: int = 0,
+    on_connected: Callable[[], object] = lambda: None,
+) -> Part:
+    """Generate the share of the load that belongs to process `number`, with one of CLIENTS.
+
+    `on_connected` is called just before the load starts. Raises DriverError if an endpoint is unreachable.
+    """
+    connections = max(1, share(options.connections, options.processes, number))
+    endpoints = [options.endpoints[(number + i) % len(options.endpoints)] for i in range(connections)]
+    async with connect(endpoints, options.timeout_s, CLIENTS[driver]) as senders:
+        on_connected()
+        begun_s, cpu_s = time.monotonic(), time.process_time()
+        seconds = await _load(options, number, tally, senders)
+        cores = (time.process_time() - cpu_s) / (time.monotonic() - begun_s)
+        return Part(tally, seconds, cores)
+
+
+def _requests(options: Options, seed: int) -> MixedRequests:
+    return MixedRequests(
+        options.mix,
+        options.keys,
+        options.value_size,
+        range_keys=options.range_keys,
+        serializable=options.serializable,
+        seed=seed,
+    )
+
+
+async def _load(options: Options, number: int, tally: Tally, senders: list[Send]) -> float:
+    requests = _requests(options, options.seed + 1 + number)
+    count = share(options.count, options.processes, number)
+    if options.is_open:
+        return await run_open(
+            requests,
+            senders,
+            tally,
+            rate_per_s=options.rate_per_s / options.processes,
+            outstanding_max=max(1, share(options.outstanding_max, options.processes, number)),
+            warmup_s=options.warmup_s,
+            duration_s=options.duration_s,
+            timeout_s=options.timeout_s,
+            count=count,
+            phase=number / options.processes,
+        )
+    in_flight = share(options.in_flight, options.processes, number)
+    return await run_closed(
+        requests,
+        [senders[i % len(senders)] for i in range(in_flight)],
+        tally,
+        warmup_s=options.warmup_s,
+        duration_s=options.duration_s,
+        count=count,
+    )

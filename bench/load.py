@@ -36,11 +36,11 @@ import grpc
 import grpc.aio
 
 from bench import grpc_driver, runner
+from bench.figures import Figures, Options
 from bench.reports import table
+from bench.request_mix import Keys, Mix, ValueSize
 from bench.runner import Result
 from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
-from quorumlog_cli.bench.figures import Figures, Options
-from quorumlog_cli.bench.workload import Keys, Mix, ValueSize
 
 SCHEMA = "quorumlog-bench-load/1"
 STATUS_TIMEOUT_S = 2.0

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorumlog_cli.bench.figures import Figures
+from bench.figures import Figures
 from quorumlog_cli.bench.histogram import PERCENTILES
 
 Report = dict[str, Any]
@@ -118,3 +118,26 @@ def write_json(report: Report, target: str) -> None:
         print(text)
     else:
         Path(target).write_text(text + "\n", encoding="utf-8")
+
+
+def sentence(report: dict[str, Any]) -> str:
+    """Describe the conditions in a few lines for people."""
+    disk, known = report["disk"], report["versions"]
+    lines = [
+        f"{report['date']}, {report['elapsed_s']:g} s; {report['kernel']}; "
+        f"{report['cores']} x {report['cpu']}, {report['memory_mib']:,} MiB",
+        f"load average before {_spaced(report['load_before'])}, after {_spaced(report['load_after'])}",
+    ]
+    if disk:
+        sync_ms = [f"{name} {disk['sync_us'][name] / 1000:.2f} ms" for name in ("p50", "p99", "max")]
+        lines.append(
+            f"data on {disk['file_system']} ({disk['mount_options']}); "
+            f"fdatasync of {disk['sync_bytes']} bytes: {', '.join(sync_ms)}"
+        )
+    lines.append(", ".join(f"{name} {version}" for name, version in known.items() if version))
+    lines.append(f"interpreter: {report['interpreter']}")
+    return "\n".join(lines)
+
+
+def _spaced(numbers: list[float]) -> str:
+    return " ".join(f"{number:g}" for number in numbers)

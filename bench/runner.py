@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bench import charts, peer
-from bench.reports import Report, write_json
-from quorumlog_cli.bench.conditions import Conditions, sentence
+from bench.reports import Report, sentence, write_json
+from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import ClusterError, LocalCluster

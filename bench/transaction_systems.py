@@ -21,10 +21,11 @@ import uvloop
 import ngrpc
 from bench import ROOT, grpc_participant
 from bench.application import Application, Load
+from bench.transaction_models import MODELS
 from coordinator.pb import dtm_pb2
 from quorumlog_cli.bench.conditions import commit
 from quorumlog_cli.bench.cpu import cpu_s
-from quorumlog_cli.bench.transactions import GID, MODELS, SCATTER, Client, Failed, Outcome, keep_in_flight
+from quorumlog_cli.bench.transactions import GID, SCATTER, Client, Failed, Outcome, keep_in_flight
 from tests.support.cluster import coordinators
 from tests.support.cluster.cluster import ClusterError, LocalCluster, etcd_version
 from tests.support.servers import Postgres

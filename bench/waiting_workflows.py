@@ -36,11 +36,12 @@ import aiohttp
 from bench import ROOT, runner
 from bench.reports import columns
 from bench.runner import Result, progress
+from bench.transaction_models import MODELS
 from bench.transaction_systems import Participant, idle_participant
 from bench.waiting_application import SERVICE, order
 from quorumlog import WorkflowClient
 from quorumlog_cli.bench.cpu import cpu_s
-from quorumlog_cli.bench.transactions import MODELS, Client, keep_in_flight
+from quorumlog_cli.bench.transactions import Client, keep_in_flight
 from tests.support.cluster.cluster import wait_until
 from tests.support.cluster.coordinators import Coordinators
 

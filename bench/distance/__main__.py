@@ -28,9 +28,10 @@ from bench.distance.cluster import delayed_cluster
 from bench.distance.relay import run_with_precise_timers
 from bench.distance.summary import SYSTEMS, WORKLOADS, Scenario
 from bench.reports import Report
+from bench.request_mix import ValueSize
 from kvstore.client import AckRule, AckSettings, Client, ClientError
 from quorumlog_cli.bench.driver import DriverError, preload
-from quorumlog_cli.bench.figures import Options
+from quorumlog_cli.bench.workload import Requests
 from quorumlog_cli.commands.bench import DELAY_MS_MAX
 from tests.support.cluster.cluster import ClusterError, Kind, etcd_version
 
@@ -113,7 +114,7 @@ def _measure(system: Kind, scenario: Scenario, arguments: argparse.Namespace, se
     """Return the figures of each workload on a new cluster. Raises DriverError, ClusterError, ClientError."""
     with delayed_cluster(system, arguments.directory, scenario.link_delay_ms) as cluster:
         endpoints = tuple(cluster.endpoints)
-        asyncio.run(preload(Options(endpoints, timeout_s=TIMEOUT_S), "ngrpc"))
+        asyncio.run(preload(endpoints[0], Requests(ValueSize().high), TIMEOUT_S))
         if arguments.semi_sync and system == "quorumlog":
             asyncio.run(_require_two_zones(endpoints))
         term, leader = asyncio.run(cluster.term()), asyncio.run(cluster.leader())

@@ -17,11 +17,12 @@ from typing import Any, Final, NamedTuple
 
 import ngrpc
 from bench.authentication import Metadata
+from bench.request_mix import Keys, Mix, MixedRequests, ValueSize
 from kvstore.key_ranges import prefix_range
 from kvstore.pb import rpc_pb2 as pb
 from quorumlog_cli.bench.driver import CHANNEL_OPTIONS, DriverError, unary
 from quorumlog_cli.bench.histogram import Histogram
-from quorumlog_cli.bench.workload import Keys, Mix, Request, Requests, ValueSize
+from quorumlog_cli.bench.workload import Request
 
 OPS: Final = ("put", "get")
 WARMUP_S: Final = 1.0
@@ -42,7 +43,9 @@ class Arrival(NamedTuple):
 def arrivals(members: int, rate_per_s: float, duration_s: float, seed: int) -> Iterator[Arrival]:
     """Yield the warm-up and the measured load. Each member gets each operation equally often."""
     source = random.Random(seed)
-    requests = {op: Requests(Mix.parse(op), Keys(), ValueSize(), seed=source.getrandbits(32)) for op in OPS}
+    requests = {
+        op: MixedRequests(Mix.parse(op), Keys(), ValueSize(), seed=source.getrandbits(32)) for op in OPS
+    }
     pairs = list(product(range(members), OPS))
     for seconds, is_measured in ((WARMUP_S, False), (duration_s, True)):
         load = pairs * max(1, round(rate_per_s * seconds / len(pairs)))

@@ -34,7 +34,7 @@ class Conditions:
     """Records the conditions before the run. `report` adds those after it."""
 
     def __init__(self, directory: Path | None) -> None:
-        """`directory` has the data of the servers under test, if they run on this machine."""
+        """Probe the disk of `directory`, where the servers keep their data. None: they run elsewhere."""
         self._load_before = os.getloadavg()
         self._begun = datetime.now(UTC)
         self._begun_s = time.monotonic()
@@ -54,29 +54,6 @@ class Conditions:
             "interpreter": f"{platform.python_implementation()} {sys.version}",
             "versions": versions(),
         }
-
-
-def sentence(report: dict[str, Any]) -> str:
-    """Describe the conditions in a few lines for people."""
-    disk, known = report["disk"], report["versions"]
-    lines = [
-        f"{report['date']}, {report['elapsed_s']:g} s; {report['kernel']}; "
-        f"{report['cores']} x {report['cpu']}, {report['memory_mib']:,} MiB",
-        f"load average before {_spaced(report['load_before'])}, after {_spaced(report['load_after'])}",
-    ]
-    if disk:
-        sync_ms = [f"{name} {disk['sync_us'][name] / 1000:.2f} ms" for name in ("p50", "p99", "max")]
-        lines.append(
-            f"data on {disk['file_system']} ({disk['mount_options']}); "
-            f"fdatasync of {disk['sync_bytes']} bytes: {', '.join(sync_ms)}"
-        )
-    lines.append(", ".join(f"{name} {version}" for name, version in known.items() if version))
-    lines.append(f"interpreter: {report['interpreter']}")
-    return "\n".join(lines)
-
-
-def _spaced(numbers: list[float]) -> str:
-    return " ".join(f"{number:g}" for number in numbers)
 
 
 def versions() -> dict[str, str | None]:

@@ -26,7 +26,6 @@ _HALF = 1 << (SUB_BITS - 1)
 COUNTERS = _HALF * (VALUE_BITS - SUB_BITS + 2)
 """14,336 counters of 8 bytes: 112 KiB per histogram, however many values it counts."""
 
-RELATIVE_ERROR_MAX = 1 / _HALF
 
 PERCENTILES: Mapping[str, float] = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999}
 

@@ -1,17 +1,11 @@
-"""The two ways to load a server, and the tally of results. This module does not depend on the transport.
+"""The closed loop that loads a server, and the tally of results. It does not depend on the transport.
 
-**Closed loop**: a fixed number of requests is always in flight, and each reply triggers the next request. It
+In a closed loop, a fixed number of requests is always in flight, and each reply triggers the next request. It
 measures what the server can do. But when the server stalls, so does the load. It sends none of the requests
 that independent clients would have sent during the stall, and the percentiles hardly show it (coordinated
-omission).
+omission). bench/open_loop.py in the source tree has the alternative.
 
-**Open loop**: requests are due at fixed times, whatever the server does. A latency counts from the time when
-the request was *due*, not when it was sent. So a stall of one second adds a second to the request that was
-due at its beginning, half a second to one due in its middle, and so on. At most `outstanding_max` requests
-are outstanding. Those that are due beyond that wait here while their clock runs. A request that could not be
-sent within the timeout after the end of the window counts as an error.
-
-Both loops measure a window that follows the warm-up:
+A loop measures a window that follows the warm-up:
 * Throughput counts the successes that *ended* in the window. Those that began in the warm-up balance those
   that ended after the window.
 * Latencies are those of successes that *began* (open loop: were due) in the window, even if they ended later.
@@ -36,15 +30,13 @@ Send = Callable[[Request], Awaitable[None]]
 FAILURE_BACKOFF_S = 0.01
 """The backoff after a failure. Without it, refused connections would cause a busy loop."""
 
-BURST_MAX = 64
-"""The most requests that an open loop sends in one iteration of the event loop."""
 
 NS_PER_S = 1_000_000_000
 FOREVER_NS = 1 << 62
 
 
 class RequestFailed(Exception):
-    """`may_have_applied` means that the request was a write with an unknown outcome."""
+    """A request failed. `may_have_applied` is true for a write with an unknown outcome."""
 
     def __init__(self, reason: str, *, may_have_applied: bool) -> None:
         super().__init__(reason)
@@ -150,70 +142,3 @@ async def run_closed(
         for send in sends:
             group.create_task(keep_one_in_flight(send))
     return (now_ns() - tally.begin_ns) / NS_PER_S if count else duration_s
-
-
-async def run_open(
-    next_request: Callable[[], Request],
-    sends: list[Send],
-    tally: Tally,
-    *,
-    rate_per_s: float,
-    outstanding_max: int,
-    warmup_s: float,
-    duration_s: float,
-    timeout_s: float,
-    count: int = 0,
-    phase: float = 0.0,
-    now_ns: Now = time.perf_counter_ns,
-) -> float:
-    """Send requests when they are due, with `sends` in turn. Return the seconds to divide throughput by.
-
-    `phase`, from 0 to 1, shifts the schedule within one interval, so that several processes interleave.
-    """
-    interval_ns = NS_PER_S / rate_per_s
-    warmups = round(rate_per_s * warmup_s)
-    total = warmups + (count or max(1, round(rate_per_s * duration_s)))
-    first_ns = now_ns() + round(phase * interval_ns)
-    tally.begin_ns = first_ns + round(warmups * interval_ns)
-    window_end_ns = first_ns + round(total * interval_ns)
-    tally.end_ns = FOREVER_NS if count else window_end_ns
-    give_up_ns = window_end_ns + round(timeout_s * NS_PER_S)
-    slot_free = asyncio.Event()
-    outstanding = number = burst = 0
-
-    async def one(send: Send, request: Request, due_ns: int) -> None:
-        nonlocal outstanding
-        try:
-            await send(request)
-        except RequestFailed as failure:
-            tally.failed(failure, now_ns())
-        else:
-            tally.succeeded(request.op, due_ns, now_ns())
-        outstanding -= 1
-        slot_free.set()
-
-    async with asyncio.TaskGroup() as group:  # waits for all requests at its end
-        while number < total:
-            due_ns = first_ns + round(number * interval_ns)
-            at_ns = now_ns()
-            if at_ns < due_ns or burst >= BURST_MAX:
-                burst = 0
-                await asyncio.sleep(max(0, due_ns - at_ns) / NS_PER_S)
-            elif outstanding >= outstanding_max:
-                slot_free.clear()
-                try:
-                    await asyncio.wait_for(slot_free.wait(), max(0, give_up_ns - at_ns) / NS_PER_S)
-                except TimeoutError:
-                    break
-            else:
-                if due_ns >= tally.begin_ns:
-                    tally.lag.record((at_ns - due_ns) // 1000)
-                outstanding += 1
-                group.create_task(one(sends[number % len(sends)], next_request(), due_ns))
-                number += 1
-                burst += 1
-        if number < total:
-            reason = f"not sent within {timeout_s:g} s of the end, with {outstanding_max} outstanding"
-            tally.errors[reason] += total - max(number, warmups)
-    window_s = (window_end_ns - tally.begin_ns) / NS_PER_S
-    return max(window_s, (tally.last_end_ns - tally.begin_ns) / NS_PER_S) if count else window_s

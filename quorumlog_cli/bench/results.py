@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean
 
-from quorumlog_cli.bench.figures import DRIVER_BUSY_SHARE
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.plan import Step
+
+DRIVER_BUSY_SHARE = 0.85
+"""If the load generator uses more than this share of its cores, it may be the bottleneck."""
 
 
 @dataclass(frozen=True, slots=True)

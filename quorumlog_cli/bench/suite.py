@@ -12,20 +12,18 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 
 from kvstore.client import Client
 from quorumlog_cli.bench import driver, transactions
 from quorumlog_cli.bench.cpu import MemberDied, cpu_s
-from quorumlog_cli.bench.figures import Options
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.idle_participant import IdleParticipant
-from quorumlog_cli.bench.loops import Tally
+from quorumlog_cli.bench.loops import Tally, run_closed
 from quorumlog_cli.bench.plan import Settings, Step, Topology
 from quorumlog_cli.bench.results import Result
-from quorumlog_cli.bench.workload import Mix, ValueSize
+from quorumlog_cli.bench.workload import Requests
 from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import Nodes
@@ -34,7 +32,6 @@ _Counts: TypeAlias = tuple[float, int, Histogram, Counter[str]]
 """`seconds`, `ok`, `latencies` and `errors` of a Result."""
 
 SETUP_TIMEOUT_S: Final = 60.0
-_DRIVER: Final = "ngrpc"
 _CONNECTIONS_PER_NODE: Final = 4
 
 
@@ -56,8 +53,7 @@ class Suite:
             self._nodes.start(index)
         await self._wait_caught_up()
         leader = await self._leader()
-        options = self._options(Step(topology, "put", 1), [leader])
-        await driver.preload(replace(options, timeout_s=SETUP_TIMEOUT_S), _DRIVER)
+        await driver.preload(leader.endpoint, Requests(self._settings.value_bytes), SETUP_TIMEOUT_S)
         if topology.delay_ms:
             self._distant = next(node for node in self._nodes.members if node != leader)
             await _delay(faults.slow(self._nodes.record, self._distant, str(topology.delay_ms)))
@@ -71,9 +67,8 @@ class Suite:
             await client.ack_set(step.ack_policy)
         await self._wait_caught_up()  # otherwise this step would pay for the backlog of the previous one
         targets = self._targets(step, leader)
-        options = self._options(step, targets)
         begun_s, before = time.monotonic(), self._cpu_times()
-        counts = await (self._sagas(step, targets) if step.workload == "saga" else _puts_or_gets(options))
+        counts = await (self._sagas if step.workload == "saga" else self._puts_or_gets)(step, targets)
         elapsed_s = time.monotonic() - begun_s
         cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), before, strict=True)]
         if self._distant:
@@ -106,19 +101,6 @@ class Suite:
             return [node for node in self._nodes.members if node != self._distant]
         return [leader]
 
-    def _options(self, step: Step, targets: Sequence[Node]) -> Options:
-        settings = self._settings
-        return Options(
-            endpoints=tuple(node.endpoint for node in targets),
-            connections=_CONNECTIONS_PER_NODE * len(targets),
-            mix=Mix.parse("get" if step.workload == "get" else "put"),
-            value_size=ValueSize(settings.value_bytes, settings.value_bytes),
-            in_flight=step.in_flight,
-            duration_s=settings.round_s,
-            warmup_s=settings.warmup_s,
-            timeout_s=settings.timeout_s,
-        )
-
     def _cpu_times(self) -> list[float]:
         """Return the CPU seconds of this process, then those of each node. Raises MemberDied."""
         times = [time.process_time()]
@@ -128,6 +110,19 @@ class Suite:
                 raise MemberDied(f"node {node.name} has exited")
             times.append(cpu_s(pid))
         return times
+
+    async def _puts_or_gets(self, step: Step, targets: Sequence[Node]) -> _Counts:
+        settings, tally = self._settings, Tally()
+        requests = Requests(settings.value_bytes, seed=1)
+        op, next_request = ("get", requests.get) if step.workload == "get" else ("put", requests.put)
+        endpoints = [node.endpoint for node in targets] * _CONNECTIONS_PER_NODE
+        async with driver.connect(endpoints, settings.timeout_s) as senders:
+            sends = [senders[i % len(senders)] for i in range(step.in_flight)]
+            seconds = await run_closed(
+                next_request, sends, tally, warmup_s=settings.warmup_s, duration_s=settings.round_s
+            )
+        errors = tally.errors + tally.unknown + tally.warmup_failures
+        return seconds, tally.ok_total, tally.latency.get(op, Histogram()), errors
 
     async def _sagas(self, step: Step, targets: Sequence[Node]) -> _Counts:
         participant = await asyncio.get_running_loop().create_server(IdleParticipant, "127.0.0.1", 0)
@@ -149,10 +144,3 @@ async def _delay(requests: faults.Requests) -> None:
         answer = answers.get(node, "it has exited")
         if not isinstance(answer, dict) or not answer.get("ok"):
             raise ClusterError(f"the messages of {node.name} could not be delayed: {answer}")
-
-
-async def _puts_or_gets(options: Options) -> _Counts:
-    tally = Tally()
-    part = await driver.drive(options, _DRIVER, tally)
-    latencies = tally.latency.get(str(options.mix), Histogram())
-    return part.seconds, tally.ok_total, latencies, tally.errors + tally.unknown + tally.warmup_failures

@@ -39,7 +39,7 @@ class Request(NamedTuple):
     message: bytes
 
 
-def _dtm_request(operation: str, body: dict[str, Any]) -> Request:
+def dtm_request(operation: str, body: dict[str, Any]) -> Request:
     body = {"gid": GID.decode(), **body}
     return Request(False, post(f"/api/dtmsvr/{operation}", json.dumps(body).encode()))
 
@@ -47,26 +47,7 @@ def _dtm_request(operation: str, body: dict[str, Any]) -> Request:
 def saga(participant: str) -> list[Request]:
     step = {"action": f"{participant}/do", "compensate": f"{participant}/undo"}
     body = {"trans_type": "saga", "steps": [step] * 2, "payloads": ["{}"] * 2, "wait_result": True}
-    return [_dtm_request("submit", body)]
-
-
-def tcc(participant: str) -> list[Request]:
-    requests = [_dtm_request("prepare", {"trans_type": "tcc", "wait_result": True})]
-    for branch_id in ("01", "02"):
-        urls = {op: f"{participant}/{op}" for op in ("confirm", "cancel")}
-        branch = {"trans_type": "tcc", "branch_id": branch_id, "data": "{}", **urls}
-        requests += [_dtm_request("registerBranch", branch), Request(True, post("/try", b"{}"))]
-    return [*requests, _dtm_request("submit", {"trans_type": "tcc", "wait_result": True})]
-
-
-def message(participant: str) -> list[Request]:
-    steps = [{"action": f"{participant}/do"}] * 2
-    body = {"trans_type": "msg", "steps": steps, "payloads": ["{}"] * 2, "wait_result": True}
-    return [_dtm_request("submit", body)]
-
-
-MODELS: dict[str, Callable[[str], list[Request]]] = {"saga": saga, "tcc": tcc, "msg": message}
-"""For each model, the requests that a client sends for a transaction with the participant at a URL."""
+    return [dtm_request("submit", body)]
 
 
 class Failed(Exception):
@@ -77,7 +58,7 @@ class Client:
     """Sends transactions to coordinators. Its connections are spread over them, and used in turn."""
 
     def __init__(self, requests: Sequence[Request]) -> None:
-        """`requests` are those of each transaction."""
+        """Prepare to send `requests` for each transaction."""
         self._requests = requests
         self._idle: deque[tuple[Connection, Connection]] = deque()
         """Connections to a coordinator and to the participant."""

@@ -16,10 +16,11 @@ import pytest
 
 from bench import coordinator
 from bench.application import Application, ApplicationDied, Load, ParticipantClient, run_loads
+from bench.transaction_models import MODELS
 from bench.transaction_systems import WORKFLOW, System, costs
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.http1 import message_bytes
-from quorumlog_cli.bench.transactions import GID, MODELS, Client, Failed, Outcome, keep_in_flight
+from quorumlog_cli.bench.transactions import GID, Client, Failed, Outcome, keep_in_flight
 from tests.support.virtual_loop import run_virtually
 
 

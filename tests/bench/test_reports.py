@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from bench.reports import ratios, table, write_json
-from quorumlog_cli.bench.conditions import Conditions, sentence
-from quorumlog_cli.bench.figures import Figures, Options
+from bench.figures import Figures, Options
+from bench.reports import ratios, sentence, table, write_json
+from bench.request_mix import Mix
+from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.loops import Tally
-from quorumlog_cli.bench.workload import Mix
 from tests.support.bench_fields import undocumented
 
 

@@ -10,7 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorumlog_cli.bench.histogram import COUNTERS, RELATIVE_ERROR_MAX, VALUE_MAX_US, Histogram
+from quorumlog_cli.bench.histogram import COUNTERS, SUB_BITS, VALUE_MAX_US, Histogram
+
+RELATIVE_ERROR_MAX = 1 / 2 ** (SUB_BITS - 1)
 
 # Sizes of all magnitudes, and the neighbours of powers of two, where a bucket ends.
 values = st.one_of(

@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from bench.open_loop import run_open
 from quorumlog_cli.bench.histogram import Histogram
-from quorumlog_cli.bench.loops import RequestFailed, Tally, run_closed, run_open
+from quorumlog_cli.bench.loops import RequestFailed, Tally, run_closed
 from quorumlog_cli.bench.workload import Request
 from tests.support.virtual_loop import now_ns, run_virtually
 

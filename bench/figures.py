@@ -8,12 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from bench.request_mix import Keys, Mix, ValueSize
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.loops import Tally
-from quorumlog_cli.bench.workload import Keys, Mix, ValueSize
-
-DRIVER_BUSY_SHARE = 0.85
-"""If the load generator uses more than this share of its cores, it may be the bottleneck."""
+from quorumlog_cli.bench.results import DRIVER_BUSY_SHARE
 
 
 @dataclass(frozen=True, slots=True)

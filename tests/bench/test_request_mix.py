@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from bench.request_mix import OPS, Keys, Mix, MixedRequests, ValueSize, Zipf
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest, TxnRequest
-from quorumlog_cli.bench.workload import OPS, Keys, Mix, Requests, ValueSize, Zipf
 
 
 def test_mixes() -> None:
@@ -89,7 +89,7 @@ def test_the_shares_are_kept() -> None:
     shares = {"put": 4, "get": 3, "txn": 1, "delete": 1, "range": 1}
     assert tuple(shares) == OPS
     mix = Mix.parse(",".join(f"{op}={share}" for op, share in shares.items()))
-    requests = Requests(mix, Keys(100), ValueSize(0, 50))
+    requests = MixedRequests(mix, Keys(100), ValueSize(0, 50))
     seen = Counter(requests().op for _ in range(10_000))
     for op, share in shares.items():
         assert seen[op] == pytest.approx(1000 * share, rel=0.15)
@@ -97,7 +97,7 @@ def test_the_shares_are_kept() -> None:
 
 def test_requests_are_those_of_the_seed() -> None:
     def made(seed: int) -> list[bytes]:
-        requests = Requests(Mix.parse("mixed"), Keys(100), ValueSize(1, 50), seed=seed)
+        requests = MixedRequests(Mix.parse("mixed"), Keys(100), ValueSize(1, 50), seed=seed)
         return [requests().body for _ in range(50)]
 
     assert made(1) == made(1) != made(2)
@@ -105,7 +105,7 @@ def test_requests_are_those_of_the_seed() -> None:
 
 def test_requests_say_what_they_should() -> None:
     def one(op: str) -> bytes:
-        return Requests(Mix.parse(op), Keys(1), ValueSize(7, 7), serializable=True)().body
+        return MixedRequests(Mix.parse(op), Keys(1), ValueSize(7, 7), serializable=True)().body
 
     put = PutRequest.FromString(one("put"))
     assert (put.key, len(put.value)) == (b"bench/00000000", 7)
@@ -119,7 +119,7 @@ def test_requests_say_what_they_should() -> None:
 
 @pytest.mark.parametrize("size", [0, 256, 100_000])
 def test_a_preload_puts_each_key_once_in_requests_that_a_store_takes(size: int) -> None:
-    bodies = list(Requests(Mix.parse("get"), Keys(250), ValueSize(size, size)).preload())
+    bodies = list(MixedRequests(Mix.parse("get"), Keys(250), ValueSize(size, size)).preload())
     txns = [TxnRequest.FromString(body) for body in bodies]
     keys = [op.request_put.key for txn in txns for op in txn.success]
     assert len(keys) == len(set(keys)) == 250
