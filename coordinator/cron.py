@@ -76,7 +76,7 @@ def normalize(text: str) -> str:
 def parse(text: str, zone: str) -> Times:
     """Return the times that an expression means in a time zone. Raises ValueError with a user-facing text."""
     try:
-        place = ZoneInfo(zone)
+        time_zone = ZoneInfo(zone)
     except (LookupError, OSError, ValueError):
         raise ValueError(f"there is no time zone {zone!r} here: write e.g. UTC or Europe/Berlin") from None
     line = normalize(text).lower()
@@ -94,7 +94,7 @@ def parse(text: str, zone: str) -> Times:
         parsed = CronSim(" ".join(fields), _EPOCH)
     except CronSimError:  # each field is valid, so none of the months has such a day
         raise ValueError(f"{text!r} matches no date") from None
-    return _Cron(frozenset(parsed.minutes), frozenset(parsed.hours), " ".join(fields[2:]), place)
+    return _Cron(frozenset(parsed.minutes), frozenset(parsed.hours), " ".join(fields[2:]), time_zone)
 
 
 def _check_form(text: str, fields: Sequence[str]) -> None:
@@ -190,7 +190,7 @@ def _real(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
                 yield unix_s
 
 
-class Turn(NamedTuple):
+class Firing(NamedTuple):
     """What to do about a schedule that is due."""
 
     begins: int | None
@@ -199,14 +199,14 @@ class Turn(NamedTuple):
     """When the schedule is due next."""
 
 
-def turn(times: Times, due: int, now: int, missed: Missed) -> Turn:
+def firing(times: Times, due: int, now: int, missed: Missed) -> Firing:
     """Apply the catch-up policy to a schedule that was due at `due`. If that is more than `ON_TIME_S` ago,
     the run was missed, and later ones may have been missed too."""
     if missed != "all" and now - due > ON_TIME_S:
         due = max(due, times.until(now))
         if missed == "none" and now - due > ON_TIME_S:
-            return Turn(None, times.after(due))
-    return Turn(due, times.after(due))
+            return Firing(None, times.after(due))
+    return Firing(due, times.after(due))
 
 
 def text_of(unix_s: int) -> str:

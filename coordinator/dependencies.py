@@ -9,9 +9,10 @@ from typing import Final, Protocol
 
 from coordinator.acks import AckBarrier, no_policy
 from coordinator.clocks.clock import Clock
-from coordinator.metrics import Counts
+from coordinator.metrics import Metrics
 from coordinator.models import effects_of
-from coordinator.participants import Admission, Answer, Request
+from coordinator.participants.admission import Admission
+from coordinator.participants.protocol import Answer, Request
 from coordinator.storage.kv import KV, DeleteRange
 from coordinator.transaction import Status, Transaction
 
@@ -36,7 +37,7 @@ class Dependencies:
     unix_ms: Callable[[], int]
     node: str
     """The name of this member, for the timeline."""
-    counts: Counts = field(default_factory=Counts)
+    metrics: Metrics = field(default_factory=Metrics)
     ack_barrier: AckBarrier = no_policy
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
     """After how long without a heartbeat this node fences another executor."""

@@ -17,7 +17,7 @@ BOUNDS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 600, 36
 FINAL: Final = tuple(status for status in Status if status.is_final)
 
 
-class Times:
+class Histogram:
     """A histogram of the durations of transactions."""
 
     def __init__(self) -> None:
@@ -30,13 +30,13 @@ class Times:
         self.total_s += time_s
 
 
-class Counts:
+class Metrics:
     def __init__(self) -> None:
         self.begun: Counter[str] = Counter()
         """Transactions by model."""
         self.ended: Counter[tuple[str, Status]] = Counter()
         """Transactions by model and final status."""
-        self.times = {status: Times() for status in FINAL}
+        self.times = {status: Histogram() for status in FINAL}
         self.calls: Counter[Result] = Counter()
 
     def end(self, transaction: Transaction) -> None:

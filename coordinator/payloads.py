@@ -104,13 +104,13 @@ def fill_in_results(
                 if not is_compensation and branch_id != own:
                     raise
                 values[reference] = "null"
-    room = RESULTS_BYTES_MAX
+    bytes_left = RESULTS_BYTES_MAX
 
     def fill_in(found: re.Match[str]) -> str:
-        nonlocal room
+        nonlocal bytes_left
         value = values[json.loads(found[1])]
-        room -= len(value.encode())
-        if room >= 0:
+        bytes_left -= len(value.encode())
+        if bytes_left >= 0:
             return value
         if is_compensation:
             return "null"
@@ -142,8 +142,8 @@ def _look_up(reference: str, answer: Any) -> str:
         text = _write(answer)
         text.encode()
     except (ValueError, RecursionError):
-        flaw = "an unpaired surrogate, NaN, or too much nesting"
-        raise MissingResult(f"the payload refers to {reference}, which has {flaw}") from None
+        problem = "an unpaired surrogate, NaN, or too much nesting"
+        raise MissingResult(f"the payload refers to {reference}, which has {problem}") from None
     return text
 
 

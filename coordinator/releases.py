@@ -59,7 +59,7 @@ class Releases:
                 await kv.catch_up()
                 self._has_caught_up.set()
 
-    async def hear_all(self) -> None:
+    async def wait_for_heartbeats(self) -> None:
         """Wait until every executor that is alive has been heard."""
         await self._has_caught_up.wait()
         await asyncio.sleep(ALIVE_S)

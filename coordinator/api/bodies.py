@@ -11,12 +11,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple, TypeAlias
 
 import orjson
 
-from coordinator.api import topics
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request
 from coordinator.errors import BadRequest
@@ -59,6 +59,8 @@ _RARE_OPTIONS: Final = (
     "branch_headers",
 )
 """All fields that `_options` reads, except `wait_result` and `concurrent`."""
+
+TOPIC_SCHEME: Final = "topic://"
 
 
 class _Step(NamedTuple):
@@ -164,8 +166,8 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     branches = []
     for position, (branch_id, urls, check_back, is_check) in enumerate(found):
         where = f"payloads[{position}]" if payloads else f"steps[{position}].data"
-        given = payloads[position] if payloads else _step(steps, position).get("data")
-        payload = _payload(given, where, urls.values())
+        value = payloads[position] if payloads else _step(steps, position).get("data")
+        payload = _payload(value, where, urls.values())
         if protocol == "json-rpc" and any(is_json_rpc(protocol, url) for url in urls.values()):
             Fields(parse(payload or "{}", where), where)  # the parameters of the call
         branches.append(Branch(branch_id, urls, payload, check_back, is_check))
@@ -211,7 +213,7 @@ def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: Che
             raise BadRequest(f"steps[{position}] comes after a step with `then`, and these follow all others")
         branch_id = f"{position + 1:02d}"
         own = {**call, "branch_id": branch_id}
-        if model == "msg" and fields.text("action").startswith(topics.SCHEME):
+        if model == "msg" and fields.text("action").startswith(TOPIC_SCHEME):
             urls = {"action": fields.text("action")}
         else:
             urls = {op: read_url(fields, op, check_url, own | {"op": op}) for op in ops}
@@ -320,3 +322,24 @@ def check_limits(branches: Sequence[Branch]) -> None:
     size = len(json.dumps(steps, ensure_ascii=False).encode())
     if size > REQUEST_BYTES_MAX:
         raise BadRequest(f"steps and payloads have {size} bytes together, over {REQUEST_BYTES_MAX}")
+
+
+def names_topic(branch: Branch) -> bool:
+    return branch.urls["action"].startswith(TOPIC_SCHEME)
+
+
+def expand_topics(branches: Iterable[Branch], topics: Mapping[str, Iterable[str]]) -> list[Branch]:
+    """Return the steps of a message with its topics replaced by URLs. `topics` has the URLs by name."""
+    resolved = []
+    for branch in branches:
+        if not names_topic(branch):
+            resolved.append(branch)
+            continue
+        name = branch.urls["action"].removeprefix(TOPIC_SCHEME)
+        urls = list(topics.get(name, ()))
+        if not urls:
+            raise BadRequest(f"nobody subscribes to the topic {name!r}")
+        for number, url in enumerate(urls, 1):
+            branch_id = branch.branch_id if len(urls) == 1 else f"{branch.branch_id}-{number:02d}"
+            resolved.append(replace(branch, branch_id=branch_id, urls={"action": url}))
+    return resolved

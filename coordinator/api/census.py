@@ -10,8 +10,7 @@ from coordinator.api.access import Role
 from coordinator.api.answers import answer
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Rule
 from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.workflows.census import Census, FunctionLoad, LiveWorker
@@ -35,7 +34,7 @@ class CensusRoutes:
 
     async def workers(self, request: Request) -> Response:
         params = Params(request, ("service", "function", "limit"))
-        function, now_ms = params.text("function"), self._coordinator.workflows.tools.unix_ms()
+        function, now_ms = params.text("function"), self._coordinator.workflows.deps.unix_ms()
         found = (
             worker_view(each, now_ms)
             for census in self._services(request, params)

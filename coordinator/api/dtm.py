@@ -3,28 +3,43 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import secrets
+import time
+from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
-from coordinator.api import bodies, topics
+from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import PREPARE_WORKFLOW, SUCCESS, Ongoing, RolledBack, answer, dtm_answer
-from coordinator.api.dtm_workflows import DtmWorkflows
-from coordinator.api.fields import Fields
+from coordinator.api.fields import Fields, parse_object
 from coordinator.api.lint import probable_mistakes
-from coordinator.api.messages import Handler, Request, Response
-from coordinator.api.patience import Patience
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
+from coordinator.api.messages import Handler, Request, Response, WaitLimit
+from coordinator.api.routes import Route, Rule
 from coordinator.coordinator import Coordinator
-from coordinator.errors import BadRequest, StoreUnavailable
+from coordinator.errors import AlreadyDecided, BadRequest, NotFound, StoreUnavailable
+from coordinator.models.workflow import CALLED
+from coordinator.scope import Scope
+from coordinator.storage import digests
 from coordinator.storage.digests import digest
-from coordinator.transaction import TWO_PHASE, Branch, Result, Status, Transaction, TransactionOutcome
+from coordinator.storage.workflows import Outcome
+from coordinator.transaction import (
+    TWO_PHASE,
+    Branch,
+    CallKey,
+    CallStatus,
+    Result,
+    Status,
+    Transaction,
+    TransactionOutcome,
+)
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
-from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
+from quorumlog._protocol.limits import REASON_CHARACTERS_MAX, TAG_CHARACTERS_MAX
+from quorumlog._protocol.payloads import as_bytes
 from quorumlog._protocol.redaction import redact, redact_url
 from quorumlog._protocol.trace_context import read_trace
 
@@ -48,6 +63,8 @@ ERROR_CHARACTERS_MAX: Final = 100
 
 Operation: TypeAlias = Callable[[Fields, Request], Awaitable[dict[str, Any]]]
 """Carries out a request with these parameters, and returns further fields of the response."""
+
+_STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}
 
 
 class Transactions:
@@ -109,7 +126,9 @@ class Transactions:
         committed = payload_digests.read_given(body, redeliveries.COMMITTED_FIELD)
         await self._coordinator.submit(transaction, request.scope, committed)
         if transaction.options.wait_result:
-            wait = self._wait_for_java if JAVA_FIELD in body.names else partial(self._wait, request.patience)
+            wait = (
+                self._wait_for_java if JAVA_FIELD in body.names else partial(self._wait, request.wait_limit)
+            )
             try:
                 await wait(transaction, self._loop.time() - began_s)
             except StoreUnavailable as error:
@@ -139,7 +158,7 @@ class Transactions:
         subscribers. If that is impossible or needless and the message is stored, leave its steps out."""
         transaction.digest, transaction.trace = digest(transaction), read_trace(request.headers)
         branches = transaction.branches
-        if transaction.model != "msg" or (branches and not any(map(topics.names_topic, branches))):
+        if transaction.model != "msg" or (branches and not any(map(bodies.names_topic, branches))):
             return
         stored = await self._coordinator.get(transaction.gid)
         if stored is None:
@@ -154,28 +173,28 @@ class Transactions:
     async def _resolved_steps(self, message: Transaction) -> list[Branch]:
         bodies.check_new_message(message)
         known = {topic.name: topic.urls for topic in await self._coordinator.topics()}
-        steps = topics.resolve(message.branches, known)
+        steps = bodies.expand_topics(message.branches, known)
         bodies.check_limits(steps)
         return steps
 
     async def _wait_for_java(self, transaction: Transaction, spent_s: float) -> None:
         """Like `_wait`, but keep the client waiting for as long as it can while the transaction advances."""
         try:
-            await self._wait(Patience(JAVA_WAIT_S - spent_s), transaction, spent_s)
+            await self._wait(WaitLimit(JAVA_WAIT_S - spent_s), transaction, spent_s)
         except Ongoing as error:
             error.invites_retry = await self._coordinator.is_advancing(transaction.gid)
             raise
 
-    async def _wait(self, patience: Patience | None, transaction: Transaction, spent_s: float) -> None:
+    async def _wait(self, wait_limit: WaitLimit | None, transaction: Transaction, spent_s: float) -> None:
         """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,
         or Ongoing before the client times out. `spent_s` is how long the client has waited already."""
         wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
         left_s = max(0.0, wait_s - spent_s)
         if self._waits >= WAITS_MAX:
-            left_s, patience = 0.0, None
+            left_s, wait_limit = 0.0, None
         self._waits += 1
         try:
-            found = await self._outcome(transaction.gid, left_s, patience)
+            found = await self._outcome(transaction.gid, left_s, wait_limit)
         finally:
             self._waits -= 1
         if found.status is Status.FAILED:
@@ -185,13 +204,13 @@ class Transactions:
             last_error = await self._last_error(transaction)
             raise Ongoing(f"the transaction is still running: it is {found.status}{last_error}")
 
-    async def _outcome(self, gid: str, wait_s: float, patience: Patience | None) -> TransactionOutcome:
-        """Return the outcome of a transaction, or its state after `wait_s`. While `patience` lasts, go on
+    async def _outcome(self, gid: str, wait_s: float, wait_limit: WaitLimit | None) -> TransactionOutcome:
+        """Return the outcome of a transaction, or its state after `wait_s`. While `wait_limit` lasts, go on
         waiting as long as the transaction advances."""
         coordinator = self._coordinator
-        if patience is None:
+        if wait_limit is None:
             return await coordinator.wait(gid, wait_s)
-        async with patience.cancel_scope():
+        async with wait_limit.cancel_scope():
             found = await coordinator.wait(gid, wait_s)
             while not found.is_decided and await coordinator.is_advancing(gid):
                 found = await coordinator.wait(gid, WAIT_S)
@@ -225,3 +244,104 @@ def new_gid() -> str:
 
 async def _new_gid(request: Request) -> Response:
     return answer({"gid": new_gid(), "dtm_result": "SUCCESS"})
+
+
+class DtmWorkflows:
+    """DTM's protocol for workflows, as its clients in Go and C# speak it.
+
+    prepareWorkflow   starts a workflow, or returns its recorded steps. The service then runs the function
+    registerBranch    records the outcome of a step
+    submit            records the outcome of the function
+
+    The Go client has some quirks:
+
+    * It sends prepareWorkflow again when it resumes a workflow. Empty data is then "" instead of null, and
+      the URL names another host if the service has moved.
+    * The first step has the branch "", unless the function asks for a new one.
+    * It parses every response to prepareWorkflow as a transaction, even an error (`answer_error`).
+    """
+
+    def __init__(self, coordinator: Coordinator, check_url: bodies.CheckUrl) -> None:
+        self._coordinator = coordinator
+        self._check_url = check_url
+
+    async def prepare(self, request: Request) -> Response:
+        transaction = self._read(bodies.read_body(request))
+        transaction.trace = read_trace(request.headers)
+        with suppress(AlreadyDecided):  # the response carries its outcome
+            await self._coordinator.prepare(transaction, request.scope)
+        known = await self._coordinator.get(transaction.gid)
+        if known is None:
+            raise NotFound(f"there is no transaction {transaction.gid}")
+        result, steps = await self._coordinator.workflows.dtm.progress(known)
+        return dtm_answer(
+            {
+                "dtm_result": "SUCCESS",
+                "transaction": {
+                    "gid": known.gid,
+                    "status": known.status.value,
+                    "rollback_reason": known.rollback_reason,
+                    "result": result,
+                },
+                "progresses": [
+                    {
+                        "branch_id": step.key.branch_id,
+                        "op": step.key.op,
+                        "status": step.outcome.status.value,
+                        "bin_data": b64encode(as_bytes(step.outcome.data)).decode(),
+                    }
+                    for step in steps
+                ],
+            }
+        )
+
+    def _read(self, body: Fields) -> Transaction:
+        """Return a new workflow."""
+        if body.text("trans_type") != "workflow":
+            raise BadRequest("trans_type must be workflow")
+        gid, custom_data = bodies.read_gid(body), body.text("custom_data")
+        custom = Fields(parse_object(custom_data or "{}", "custom_data"), "custom_data")
+        name = custom.text("name") or "workflow"
+        called = {"gid": gid, "trans_type": "workflow", "branch_id": CALLED, "op": name}
+        url = bodies.read_url(body, "query_prepared", self._check_url, called)
+        data = _decoded(custom, "data")
+        transaction = Transaction(
+            gid=gid,
+            model="workflow",
+            status=Status.PREPARED,
+            began=0,
+            created_unix_ms=0,
+            options=bodies.read_options(body),
+            branches=[Branch(CALLED, {name: url}, data)] if url else [],
+            custom_data=custom_data,
+            protocol=body.text("protocol"),
+            tags=(name[:TAG_CHARACTERS_MAX],),
+        )
+        same = replace(transaction, branches=[], custom_data=json.dumps([name, data]))
+        transaction.digest = digests.digest(same)
+        return transaction
+
+    async def register(self, body: Fields, scope: Scope) -> dict[str, Any]:
+        key = CallKey(body.text("branch_id"), body.text("op"))
+        if not key.op or max(map(len, key)) > TAG_CHARACTERS_MAX or body.text("status") not in _STATUSES:
+            raise BadRequest("op and status are needed; status is succeed or failed")
+        now = time.time_ns() // 1_000_000
+        outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)
+        await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome, scope)
+        return {}
+
+    async def submit(self, body: Fields, scope: Scope) -> dict[str, Any]:
+        extra = Fields(body.mapping("req_extra"), "req_extra")
+        if extra.text("status") not in _STATUSES:
+            raise BadRequest("req_extra.status must be succeed or failed")
+        status = Status(extra.text("status"))
+        text = extra.text("result") if status is Status.SUCCEED else extra.text("rollback_reason")
+        await self._coordinator.workflows.dtm.submit(bodies.read_gid(body), status, text, scope)
+        return {}
+
+
+def _decoded(fields: Fields, name: str) -> str:
+    try:
+        return b64decode(fields.text(name), validate=True).decode("utf-8", "surrogateescape")
+    except ValueError:
+        raise BadRequest(f"{fields.path(name)} must be Base64") from None

@@ -12,8 +12,7 @@ from coordinator.api.answers import SUCCESS, dtm_answer
 from coordinator.api.dtm import BASE
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Rule
 from coordinator.api.searches import STATUSES, accepts_short_pages, find_unfinished
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Conflict
@@ -21,7 +20,7 @@ from coordinator.participants.protocol import check_query
 from coordinator.storage.queries import Query
 from coordinator.storage.topics import Topic
 from coordinator.transaction import Transaction
-from coordinator.workflows.inspection import as_shown, is_hidden
+from coordinator.workflows.inspection import for_operators, is_hidden
 from quorumlog._text.words import plain
 
 PAGE_MAX: Final = 1_000
@@ -102,7 +101,7 @@ class Admin:
         return dtm_answer({"transactions": found, "next_position": page.next_cursor})
 
     async def _view(self, transaction: Transaction) -> views.Json:
-        shown = await as_shown(self._coordinator.workflows, transaction)
+        shown = await for_operators(self._coordinator.workflows, transaction)
         return views.dtm_transaction(shown, self._coordinator.unix_ms(transaction.due))
 
     # --- intervening ----------------------------------------------------------------------------------------

@@ -27,8 +27,7 @@ from coordinator.api.answers import ID_TAKEN, InternalError, TooLarge, status_of
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.dtm import BASE
 from coordinator.api.fields import Fields, parse
-from coordinator.api.messages import Handler, Request, Response
-from coordinator.api.patience import Patience
+from coordinator.api.messages import Handler, Request, Response, WaitLimit
 from coordinator.api.server import BODIES_BYTES_MAX, CONNECTIONS_MAX, Server
 from coordinator.errors import (
     AlreadyDecided,
@@ -71,21 +70,23 @@ nothing else may have these. A 409 is ABORTED only if the transaction has failed
 # --- requests -----------------------------------------------------------------------------------------------
 
 
-def _transaction(given: pb.Transaction) -> dict[str, Any]:
-    steps = Fields({"steps": parse(given.steps or "null", "steps")}, "").items("steps")
+def _transaction(message: pb.Transaction) -> dict[str, Any]:
+    steps = Fields({"steps": parse(message.steps or "null", "steps")}, "").items("steps")
     urls = dict(enumerate(step.values() if isinstance(step, dict) else () for step in steps))
     fields: dict[str, Any] = {
-        "gid": given.gid,
-        "trans_type": given.trans_type,
+        "gid": message.gid,
+        "trans_type": message.trans_type,
         "protocol": "grpc",
         "steps": steps,
-        "payloads": [_payload(data, urls.get(position, ())) for position, data in enumerate(given.payloads)],
-        "custom_data": given.custom_data,
-        "query_prepared": given.query_prepared,
-        "req_extra": dict(given.req_extra),
-        "rollback_reason": given.rollback_reason,
+        "payloads": [
+            _payload(data, urls.get(position, ())) for position, data in enumerate(message.payloads)
+        ],
+        "custom_data": message.custom_data,
+        "query_prepared": message.query_prepared,
+        "req_extra": dict(message.req_extra),
+        "rollback_reason": message.rollback_reason,
     }
-    for option, value in given.options.ListFields():
+    for option, value in message.options.ListFields():
         if isinstance(value, int):
             fields[option.name] = value
         else:
@@ -93,13 +94,13 @@ def _transaction(given: pb.Transaction) -> dict[str, Any]:
     return fields
 
 
-def _branch(given: pb.Branch) -> dict[str, Any]:
-    if given.trans_type == "workflow":
-        data: object = given.data.decode("utf-8", "surrogateescape")
+def _branch(message: pb.Branch) -> dict[str, Any]:
+    if message.trans_type == "workflow":
+        data: object = message.data.decode("utf-8", "surrogateescape")
     else:
-        data = _payload(given.data, given.fields.values())
-    ids = {"gid": given.gid, "trans_type": given.trans_type, "branch_id": given.branch_id}
-    return {"op": given.op, **given.fields, **ids, "data": data}
+        data = _payload(message.data, message.fields.values())
+    ids = {"gid": message.gid, "trans_type": message.trans_type, "branch_id": message.branch_id}
+    return {"op": message.op, **message.fields, **ids, "data": data}
 
 
 def _payload(data: bytes, urls: Iterable[object]) -> object:
@@ -123,15 +124,15 @@ def _post(name: str) -> Callable[[Any], Request]:
     return lambda _: Request("POST", f"{BASE}/{name}")
 
 
-def _subscription(name: str, given: pb.Subscription) -> Request:
-    query = urlencode({"topic": given.topic, "url": given.url, "remark": given.remark})
+def _subscription(name: str, message: pb.Subscription) -> Request:
+    query = urlencode({"topic": message.topic, "url": message.url, "remark": message.remark})
     return Request("GET", f"{BASE}/{name}", query)
 
 
-def _topic_deletion(given: pb.Subscription) -> Request:
-    if not given.topic:
+def _topic_deletion(message: pb.Subscription) -> Request:
+    if not message.topic:
         raise BadRequest("topic is missing")
-    return Request("DELETE", f"{BASE}/topic/{quote(given.topic, safe='')}")
+    return Request("DELETE", f"{BASE}/topic/{quote(message.topic, safe='')}")
 
 
 # --- responses ----------------------------------------------------------------------------------------------
@@ -173,7 +174,7 @@ class GrpcServer:
 
     def __init__(self, http: Server) -> None:
         self._http = http
-        self._running: dict[asyncio.Task[Response], Patience] = {}
+        self._running: dict[asyncio.Task[Response], WaitLimit] = {}
         self._is_closing = False
         methods = {
             name: ngrpc.unary_unary_rpc_method_handler(partial(self._serve, method))
@@ -201,8 +202,8 @@ class GrpcServer:
         """Close all connections of both protocols. Requests in flight get `timeout_s` to finish, and calls
         that wait for a result are answered at once."""
         self._is_closing = True
-        for patience in self._running.values():
-            patience.end()
+        for wait_limit in self._running.values():
+            wait_limit.end()
         await asyncio.gather(self._server.stop(timeout_s), self._http.close(timeout_s))
         for task in self._running:
             task.cancel()
@@ -213,17 +214,17 @@ class GrpcServer:
             request, handler = self._admit(method, data, context)
         except CoordinatorError as error:
             await _fail(context, error, {})
-        request.patience = patience = Patience()
+        request.wait_limit = wait_limit = WaitLimit()
         if self._is_closing:
-            patience.end()
+            wait_limit.end()
         task = asyncio.create_task(self._carry_out(request, handler, context))
-        self._running[task] = patience
+        self._running[task] = wait_limit
         self._http.bodies_bytes += len(request.body)
         task.add_done_callback(partial(self._release, len(request.body)))
         try:
             response = await asyncio.shield(task)
         finally:
-            patience.end()
+            wait_limit.end()
         if request.failure is not None:
             await _fail(context, request.failure, response.headers)
         assert response.status == 200, "these routes raise their errors, or set `failure`"

@@ -13,16 +13,16 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from coordinator.api.step_states import SKIPPED, SKIPPED_OR_DONE, Step
-from coordinator.attention.causes import failing_step
+from coordinator.attention.alerts import failing_step
 from coordinator.coordinator import why_irreversible
 from coordinator.models import MODELS
 from coordinator.models.workflow import NEVER
-from coordinator.participants import Participant
-from coordinator.participants.routes import address_of
+from coordinator.participants.reports import Participant
+from coordinator.participants.target import address_of
 from coordinator.runtime import State
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import CallKey, CallStatus, Result, Status, Transaction
-from coordinator.workflows import Whereabouts
+from coordinator.workflows.responses import Location
 from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, WENT_ON
 from quorumlog._protocol.redaction import redact_url
 from quorumlog._protocol.refusals import Refusal
@@ -58,7 +58,7 @@ class Situation(NamedTuple):
     attention: str
     participant: Participant | None
     """The one for which it waits."""
-    where: Whereabouts | None
+    location: Location | None
     obstacle: str
     now: int
     """The time of the coordinator's clock."""
@@ -101,16 +101,16 @@ def progress(situation: Situation, steps: Sequence[Step]) -> str:
 
 
 def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
-    transaction, where = situation.transaction, situation.where
-    goes_back = transaction.status is Status.ABORTING
-    own = [step for step in steps if step.goes_back == goes_back and step.state != SKIPPED]
+    transaction, location = situation.transaction, situation.location
+    is_rollback = transaction.status is Status.ABORTING
+    own = [step for step in steps if step.is_rollback == is_rollback and step.state != SKIPPED]
     own = [step for step in own if step.key.op not in (*_FOLLOW_UPS, "msg")]
     done = sum(step.call.status is CallStatus.SUCCEED for step in own)
-    if goes_back:
+    if is_rollback:
         undone = f"{done} of {len(own)} steps undone"
         return f"being rolled back, {undone}" if situation.attention else undone
     if transaction.model == "workflow":  # its number of steps is not known in advance
-        state = f"{where.state}, " if where and where.state is not RunState.RUNNING else ""
+        state = f"{location.state}, " if location and location.state is not RunState.RUNNING else ""
         return f"{state}{done} step{'s' if done != 1 else ''} done"
     if transaction.status is Status.PREPARED:
         return "begun, and not decided yet"
@@ -136,12 +136,12 @@ def failing_call(transaction: Transaction, calls: Sequence[CallKey]) -> CallKey 
 
 def why_no_rollback(situation: Situation) -> str:
     """Say why an operator's rollback would change nothing; "" if it would."""
-    transaction, where = situation.transaction, situation.where
+    transaction, location = situation.transaction, situation.location
     if transaction.status.is_final:
         return "it has ended already"
     if transaction.status is Status.ABORTING:
         return "it is being rolled back already"
-    why = "it is past its point of no return" if where and where.is_irreversible else ""
+    why = "it is past its point of no return" if location and location.is_irreversible else ""
     why = why or why_irreversible(transaction)
     return why and f"it cannot be rolled back: {why}"
 
@@ -189,8 +189,8 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
         return Next("nothing: it is over")
     if situation.obstacle:
         return Next(f"nothing: {situation.obstacle}")
-    if situation.where:
-        return Next(_next_of_workflow(situation, situation.where))
+    if situation.location:
+        return Next(_next_of_workflow(situation, situation.location))
     if Refusal.parse(situation.attention).is_id_reused:
         return Next("waits for an operator")
     if running := [str(key) for key in transaction.running() if not transaction.call(key).is_write_ahead]:
@@ -225,25 +225,27 @@ def _next_without_call(situation: Situation) -> Next:
     return Next("continues", situation.unix_ms(situation.now))
 
 
-def _next_of_workflow(situation: Situation, where: Whereabouts) -> str:
+def _next_of_workflow(situation: Situation, location: Location) -> str:
     if situation.has_reason(*REASONS_AFTER_RESTORE):
         return "held after a restore, until an operator decides"
     command = "accept" if situation.has_reason(DIFFERS) else "retry"
-    match where.waits_for:
+    match location.waits_for:
         case "operator":
             other = "stop" if why_no_rollback(situation) else "rollback"
             return f"waits for `quorumlog tx {command}` or `tx {other}`"
         case "turn":
             return "queued behind the concurrency or rate limit of its function"
         case "lock":
-            return f"waits for a lock, behind {', '.join(where.blocked_by)}"
+            return f"waits for a lock, behind {', '.join(location.blocked_by)}"
         case "wait":
             return "suspended until its timer, event, message or child wakes it"
-    if where.state is RunState.HALTED:
+    if location.state is RunState.HALTED:
         return f"resumes when a fix is deployed, or after `quorumlog tx {command}`"
-    if not where.process:
-        return f"resumes when a worker of {where.service} can run it"
-    return f"runs in worker {where.process} of {where.service}" + (where.host and f", on {where.host}")
+    if not location.process:
+        return f"resumes when a worker of {location.service} can run it"
+    return f"runs in worker {location.process} of {location.service}" + (
+        location.host and f", on {location.host}"
+    )
 
 
 # --- who has to act -----------------------------------------------------------------------------------------
@@ -256,8 +258,8 @@ def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> A
         return Advice("nobody")
     if situation.obstacle:
         return Advice("an operator of the cluster")
-    if situation.where:
-        return _advice_on_workflow(situation, situation.where, expected)
+    if situation.location:
+        return _advice_on_workflow(situation, situation.location, expected)
     failing = failing_call(transaction, awaited)
     if situation.attention:
         return _advice_on_calls(situation, failing or next(iter(awaited), None))
@@ -294,17 +296,17 @@ def _repair(address: str) -> Advice:
     return Advice(f"whoever runs {address}", f"Repair {address}. {_THEN_RETRY}")
 
 
-def _advice_on_workflow(situation: Situation, where: Whereabouts, expected: str) -> Advice:
-    owner = f"whoever runs the service {where.service}"
+def _advice_on_workflow(situation: Situation, location: Location, expected: str) -> Advice:
+    owner = f"whoever runs the service {location.service}"
     if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS):
         return Advice("an operator, as the reason for attention says")
-    if where.waits_for == "operator":
+    if location.waits_for == "operator":
         return Advice("an operator, after checking what the service has done")
-    if where.state is RunState.HALTED:
-        return Advice(owner, f"Deploy a fix to {where.service}, which resumes it.")
-    if not (situation.attention and where.process):
-        if situation.attention or not (where.process or where.waits_for):
-            return Advice("an operator" if where.waits_for == "lock" else owner)
+    if location.state is RunState.HALTED:
+        return Advice(owner, f"Deploy a fix to {location.service}, which resumes it.")
+    if not (situation.attention and location.process):
+        if situation.attention or not (location.process or location.waits_for):
+            return Advice("an operator" if location.waits_for == "lock" else owner)
         return Advice(
             f"whoever sends the {expected}" if expected else "nobody: the service continues by itself"
         )

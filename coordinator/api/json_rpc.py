@@ -12,10 +12,9 @@ from coordinator.api.access import Role
 from coordinator.api.answers import Ongoing, dtm_answer, status_of
 from coordinator.api.dtm import Operation, new_gid
 from coordinator.api.fields import Fields
+from coordinator.api.lint import misspelt_fields
 from coordinator.api.messages import Request, Response
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
-from coordinator.api.spelling import misspelt_fields
+from coordinator.api.routes import Route, Rule
 from coordinator.errors import AlreadyDecided, BadRequest, CoordinatorError, Denied, StoreUnavailable
 
 _NO_JSON: Final = -32700

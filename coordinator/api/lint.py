@@ -1,17 +1,42 @@
-"""Finds probable mistakes in valid requests, and checks a request without a coordinator."""
+"""Finds probable mistakes in valid requests, and checks a request without a coordinator.
+
+Warns of misspelt fields in a request, which would otherwise be ignored silently.
+
+An unknown field is no error: DTM's clients send some of their own, and so may later releases of ours. So only
+one that resembles a known field gets a warning. A correct request costs a comparison of two sets.
+"""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from difflib import get_close_matches
+from functools import lru_cache
+from typing import Final
+
 from coordinator import payloads
 from coordinator.api import bodies
+from coordinator.api.answers import dtm_answer
 from coordinator.api.fields import Fields, parse_object
-from coordinator.api.spelling import misspelt_fields
+from coordinator.api.messages import Request, Response
+from coordinator.api.routes import Route
 from coordinator.errors import BadRequest
 from coordinator.models.orders import sequential, steps_before
-from coordinator.operations import grpc_steps
 from coordinator.participants.allowed import parse_participant_url
+from coordinator.participants.grpc_protocol import check_metadata
 from coordinator.transaction import Options, Transaction
+from quorumlog._protocol import fingerprints
 from quorumlog._protocol.headers import size_problem
+
+UNKNOWN_MAX: Final = 16
+"""How many unknown fields of an object are examined. Each takes about 0.1 ms the first time."""
+NAME_CHARACTERS_MAX: Final = 32
+"""A longer name resembles none of ours."""
+CACHED_CHARACTERS_MAX: Final = 1_024
+"""A longer `custom_data` is parsed every time, which keeps the cache small."""
+SIMILARITY_MIN: Final = 0.75
+"""Low enough for a word of four letters with two of them swapped."""
 
 
 def lint(request: bytes) -> list[str]:
@@ -29,7 +54,7 @@ def lint(request: bytes) -> list[str]:
         if problem := size_problem(transaction.options.branch_headers):
             raise BadRequest(problem)
         payloads.check(transaction)
-        grpc_steps.check_metadata(transaction)
+        check_metadata(transaction)
     except (BadRequest, ValueError) as error:
         return [str(error), *misspelt]
     return misspelt + probable_mistakes(body, transaction)
@@ -79,3 +104,105 @@ def late_refusals(body: Fields, options: Options) -> list[str]:
 
 def _stays_done(step: Fields) -> bool:
     return bool(step.text("action")) and not step.text("compensate")
+
+
+def _names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+DTM_FIELDS: Final = _names(
+    "gid trans_type steps payloads query_prepared tags timeout_to_fail request_timeout retry_interval"
+    " retry_limit branch_headers passthrough_headers wait_result concurrent protocol custom_data"
+    " branch_id confirm cancel url data op status rollback_reason req_extra payload_digest fingerprint_hash"
+    " committed_digest accepts_digest"
+)
+"""The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
+_IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id")
+"""What DTM's clients also send. These get no warning, and are not suggested."""
+_CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
+_CALL: Final = _names("service process function arguments at_once per_minute")
+_START: Final = _CALL | _names(
+    "gid tags fingerprint payload_digest canonical_hash canonical_payload_digest fingerprint_hash"
+)
+_DELIVERY: Final = _names("service process gid data")
+
+FIELDS: Final[Mapping[str, frozenset[str]]] = {
+    **{
+        f"/api/dtmsvr/{name}": DTM_FIELDS
+        for name in _names(
+            "prepare submit abort registerBranch registerTccBranch registerXaBranch prepareWorkflow"
+        ).union(fingerprints.ENDPOINTS.values())
+    },
+    "/v1/workflows/start": _START,
+    "/v1/workflows/start_with_fingerprint": _START,
+    "/v1/workflows/schedule": _CALL | _names("schedule cron zone missed"),
+    "/v1/workflows/send": _DELIVERY | _names("event"),
+    "/v1/workflows/message": _DELIVERY | _names("name message_id"),
+    "/v1/workflows/cancel": _DELIVERY,
+}
+"""By path, for the requests that people write and that have optional fields. Only our library speaks the
+protocol of workers."""
+
+
+def misspelt_fields(body: Fields, known: frozenset[str] = DTM_FIELDS) -> list[str]:
+    """Return a warning for each field of a request that is probably misspelt."""
+    names = body.names
+    warnings = [] if known.issuperset(names) else _warnings(body, known)
+    if "custom_data" in names and isinstance(text := body.get("custom_data"), str):
+        warnings += (_in_cached_custom_data if len(text) <= CACHED_CHARACTERS_MAX else _in_custom_data)(text)
+    return warnings
+
+
+def _in_custom_data(text: str) -> tuple[str, ...]:
+    try:
+        return tuple(_warnings(Fields(parse_object(text, "custom_data"), "custom_data"), _CUSTOM_DATA))
+    except BadRequest:  # that of TCC and XA may be any text
+        return ()
+
+
+_in_cached_custom_data: Final = lru_cache(maxsize=256)(_in_custom_data)
+
+
+def _warnings(fields: Fields, known: frozenset[str]) -> list[str]:
+    unknown = [name for name in fields.names if name not in known and len(name) <= NAME_CHARACTERS_MAX]
+    return [
+        f"the unknown field {fields.path(name)!r} is ignored: did you mean {meant!r}?"
+        for name in unknown[:UNKNOWN_MAX]
+        if (meant := _likely_field(name, known)) and meant not in fields.names
+    ]
+
+
+@lru_cache(maxsize=1_024)
+def _likely_field(name: str, known: frozenset[str]) -> str:
+    """Return the known field that an unknown one resembles; "" if none."""
+    [nearest] = get_close_matches(name.lower(), known | _IGNORED, n=1, cutoff=SIMILARITY_MIN) or [""]
+    return nearest if nearest in known else ""
+
+
+def with_spelling_check(route: Route) -> Route:
+    """Return a route that names misspelt fields: in the `warnings` of its response, or in its error."""
+    known, handler = FIELDS.get(route.path), route.handler
+    if known is None:
+        return route
+
+    async def handle(request: Request) -> Response:
+        try:
+            response = await handler(request)
+        except BadRequest as error:
+            if request.fields and (warnings := misspelt_fields(request.fields, known)):
+                raise BadRequest(f"{error} ({' '.join(warnings)})") from None
+            raise
+        if request.fields and (warnings := misspelt_fields(request.fields, known)):
+            return _with_warnings(response, warnings)
+        return response
+
+    return route._replace(handler=handle)
+
+
+def _with_warnings(response: Response, warnings: list[str]) -> Response:
+    assert isinstance(response.body, bytes)
+    content = json.loads(response.body)
+    content["warnings"] = [*warnings, *content.get("warnings", ())]
+    # DTM's clients look for the words FAILURE and ONGOING, which only an error may have.
+    body = dtm_answer(content).body if response.status == 200 else json.dumps(content).encode()
+    return replace(response, body=body)

@@ -2,17 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from coordinator.api.fields import Fields
-from coordinator.api.patience import Patience
 from coordinator.errors import CoordinatorError, Denied
 from coordinator.scope import UNBOUND, Scope
 from ngrpc.http_server import messages as http_messages
 from ngrpc.http_server.messages import JSON as JSON
 from ngrpc.http_server.messages import Response as Response
+
+
+class WaitLimit:
+    """How long a request may wait: for `limit_s` if that is given, and until `end` is called, because its
+    client has left or the server stops."""
+
+    def __init__(self, limit_s: float | None = None) -> None:
+        self._limit_s = limit_s
+        self._has_ended = False
+        self._timeout: asyncio.Timeout | None = None
+
+    def end(self) -> None:
+        if self._timeout is not None and not self._has_ended:
+            self._timeout.reschedule(0)
+        self._has_ended = True
+
+    @asynccontextmanager
+    async def cancel_scope(self) -> AsyncIterator[None]:
+        """Cancel the block when the patience ends. The code after the block then goes on."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0 if self._has_ended else self._limit_s) as self._timeout:
+                try:
+                    yield
+                finally:
+                    self._timeout = None
 
 
 @dataclass(slots=True, eq=False)
@@ -29,7 +55,7 @@ class Request(http_messages.Request):
     """For the audit log: a refusal that the handler reports in the body, under the status 200."""
     failure: CoordinatorError | None = None
     """For gRPC, which has statuses of its own: the error that the response reports."""
-    patience: Patience | None = None
+    wait_limit: WaitLimit | None = None
     """For gRPC, whose clients wait as long as it takes. None if the client may time out after seconds."""
     fields: Fields | None = None
     """The body, once it has been parsed."""

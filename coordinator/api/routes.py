@@ -3,13 +3,64 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from enum import Enum, auto
+from typing import NamedTuple, assert_never
 from urllib.parse import unquote
 
+from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.messages import Handler, Request
-from coordinator.api.rules import Rule
-from coordinator.errors import CoordinatorError, NotFound
+from coordinator.coordinator import Coordinator
+from coordinator.errors import CoordinatorError, Forbidden, NotFound
+
+
+class Rule(Enum):
+    """What a request concerns, and so whether a bound token may send it.
+
+    Every route names its rule. Most rules are enforced here, before the handler runs, so the handler needs no
+    check of its own. They cost nothing for a token that is not bound.
+    """
+
+    NO_SERVICE = auto()
+    """It touches nothing that belongs to a service."""
+    WHOLE_CLUSTER = auto()
+    """It concerns all services. A bound token is refused."""
+    GID_IN_PATH = auto()
+    """It concerns an existing transaction, which must belong to the token's service."""
+    GID_IN_BODY = auto()
+    """The same, with the id in the field `gid`."""
+    SERVICE_IN_BODY = auto()
+    """The field `service` must name the token's service. The handler must touch only keys of that service,
+    or get its workflow from `Workflows.of_service`."""
+    IN_HANDLER = auto()
+    """The handler applies `Request.scope`. One that lists must, and so must one that creates a transaction:
+    another service could take the id between a check and the write."""
+
+
+async def enforce_rule(rule: Rule, request: Request, coordinator: Coordinator) -> None:
+    """Raise Forbidden if a request with a bound token breaks the rule of its route."""
+    own = request.scope.service
+    match rule:
+        case Rule.NO_SERVICE | Rule.IN_HANDLER:
+            pass
+        case Rule.WHOLE_CLUSTER:
+            raise Forbidden(f"this concerns all services, and the token is bound to the service {own}")
+        case Rule.GID_IN_PATH:
+            await _check_transaction(request.path_params["gid"], request, coordinator)
+        case Rule.GID_IN_BODY:
+            await _check_transaction(bodies.read_gid(bodies.read_body(request)), request, coordinator)
+        case Rule.SERVICE_IN_BODY:
+            if bodies.read_body(request).text("service") != own:
+                raise Forbidden(f"the token is bound to the service {own}, so `service` must be that name")
+        case _:
+            assert_never(rule)
+
+
+async def _check_transaction(gid: str, request: Request, coordinator: Coordinator) -> None:
+    transaction = await coordinator.get(gid)
+    if transaction is None:  # the handler could find one that another service has created meanwhile
+        raise NotFound(f"there is no transaction {gid}")
+    request.scope.check(transaction)
 
 
 class Route(NamedTuple):
@@ -49,11 +100,11 @@ class Routes:
         return methods[request.method]
 
     def _match(self, request: Request) -> dict[str, Route]:
-        given = [unquote(part) for part in request.path.split("/")]
+        segments = [unquote(part) for part in request.path.split("/")]
         for path, methods in self._all.items():
             parts = path.split("/")
-            if len(parts) == len(given) and all(map(_fits, parts, given)):
-                named = zip(parts, given, strict=True)
+            if len(parts) == len(segments) and all(map(_fits, parts, segments)):
+                named = zip(parts, segments, strict=True)
                 request.path_params = {part[1:-1]: value for part, value in named if part.startswith("{")}
                 return methods
         raise NotFound("404: Not Found")

@@ -10,8 +10,7 @@ from coordinator.api.access import Role
 from coordinator.api.answers import answer
 from coordinator.api.fields import Fields
 from coordinator.api.messages import Handler, Request, Response
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Rule
 from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest

@@ -32,7 +32,7 @@ class Step(NamedTuple):
     state: str
 
     @property
-    def goes_back(self) -> bool:
+    def is_rollback(self) -> bool:
         return self.key.op in COMPENSATIONS
 
 
@@ -88,20 +88,20 @@ def _how_ended(transaction: Transaction, key: CallKey) -> str:
 def relevant(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:
     """Omit the calls that were not made and, as things stand, never will be, and the empty compensation of a
     step that has none."""
-    goes_back = transaction.status in (Status.ABORTING, Status.FAILED) and transaction.model != "msg"
+    is_rollback = transaction.status in (Status.ABORTING, Status.FAILED) and transaction.model != "msg"
     needed = left_standing(transaction, steps)
     branches = {step.key.branch_id for step, _ in needed}
 
     def is_relevant(step: Step) -> bool:
-        if step.goes_back and not step.url and transaction.model != "workflow":
+        if step.is_rollback and not step.url and transaction.model != "workflow":
             return False
         if step.call.attempts or step.call.status is not CallStatus.PREPARED:
             return True
-        if not step.goes_back:
-            return not goes_back
+        if not step.is_rollback:
+            return not is_rollback
         action = transaction.call(CallKey(step.key.branch_id, "action"))
         is_refused = transaction.model == "saga" and action.status is CallStatus.FAILED
-        return goes_back and (step.key.branch_id in branches or is_refused)
+        return is_rollback and (step.key.branch_id in branches or is_refused)
 
     return [*filter(is_relevant, steps)]
 
@@ -111,11 +111,11 @@ def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[t
     ended: Mapping[str, Step] = {
         step.key.branch_id: step
         for step in steps
-        if step.goes_back and step.url and step.call.status is CallStatus.SUCCEED
+        if step.is_rollback and step.url and step.call.status is CallStatus.SUCCEED
     }
     for step in steps:
         undo = ended.get(step.key.branch_id)
-        if step.goes_back or step.state == SKIPPED or (undo and undo.call.has_run):
+        if step.is_rollback or step.state == SKIPPED or (undo and undo.call.has_run):
             continue
         if step.call.status is CallStatus.SUCCEED:
             yield step, step.state
@@ -131,5 +131,5 @@ def compensations(transaction: Transaction, steps: Sequence[Step]) -> list[Step]
     return [
         step
         for step in steps
-        if step.goes_back and step.key.branch_id in branches and step.call.status is CallStatus.PREPARED
+        if step.is_rollback and step.key.branch_id in branches and step.call.status is CallStatus.PREPARED
     ]

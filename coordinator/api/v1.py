@@ -6,20 +6,20 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Final
 
 from coordinator.api import views
 from coordinator.api.access import Role
-from coordinator.api.actions import WorkflowActions
 from coordinator.api.answers import answer
 from coordinator.api.bodies import CheckUrl
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.params import Params
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Rule
 from coordinator.api.searches import FILTERS, accepts_short_pages, find_all, read_query
-from coordinator.api.service_view import ServiceView
+from coordinator.api.views import ServiceView
+from coordinator.api.workflows import WorkflowActions
+from coordinator.cluster import Observer
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, NotFound, Unavailable, Unreadable
 from coordinator.operations.repairs import REPAIRS
@@ -28,9 +28,8 @@ from coordinator.scope import Scope
 from coordinator.storage import workflows
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
-from coordinator.workflows.inspection import as_shown, inspect, without_values
-from coordinator.workflows.story import open_steps
-from coordinator.workflows.timeline import with_steps
+from coordinator.workflows.history import open_steps, with_steps
+from coordinator.workflows.inspection import for_operators, inspect, without_values
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 
 PAGE_MAX: Final = 1_000
@@ -40,6 +39,10 @@ LARGE_BRANCHES: Final = 20
 """Explaining a transaction takes time for each branch, so a list lets other tasks run after a larger one."""
 ONE: Final = "/v1/transactions/{gid}"
 """The path of a transaction."""
+
+PURGE_FILTERS: Final = ("tag", "status", "type", "service", "function", "since", "until")
+PURGE_PAGE_MAX: Final = 200
+"""The transactions of a page are in memory together, with their payloads."""
 
 
 class V1:
@@ -75,7 +78,7 @@ class V1:
         flows = self._coordinator.workflows
         found = []
         for each in page.transactions:
-            found.append(views.summary(await as_shown(flows, each), context))
+            found.append(views.summary(await for_operators(flows, each), context))
             if len(each.branches) > LARGE_BRANCHES:
                 await asyncio.sleep(0)
         short = {"is_short": True} if page.is_short else {}
@@ -194,8 +197,8 @@ class V1:
             return views.details(transaction, timeline, context, with_payloads=with_payloads)
         found = await inspect(self._coordinator.workflows, transaction)
         shown = without_values(transaction) if found.is_hidden else transaction
-        with_calls, timeline = with_steps(shown, found.story.steps, timeline, is_hidden=found.is_hidden)
-        waits = (step for step in open_steps(found.story.steps) if step.type in ("event", "message"))
+        with_calls, timeline = with_steps(shown, found.history.steps, timeline, is_hidden=found.is_hidden)
+        waits = (step for step in open_steps(found.history.steps) if step.type in ("event", "message"))
         expected = next((f"{step.type} {step.name}".rstrip() for step in waits), "")
         return views.details(
             shown, timeline, context, with_payloads=with_payloads, with_calls=with_calls, expected=expected
@@ -205,3 +208,47 @@ class V1:
 def _reason(request: Request) -> str:
     """Return the reason that an operator gave for an intervention; "" if none."""
     return Params(request, ("reason",)).text("reason")[:REASON_CHARACTERS_MAX]
+
+
+def cluster_route(observe: Observer | None) -> Route:
+    """A token that is bound to a service may ask too: an outage of the cluster is one of its service."""
+
+    async def show(request: Request) -> Response:
+        Params(request, ())
+        if observe is None:
+            raise NotFound("this coordinator does not run in a cluster")
+        return answer(asdict(await observe()))
+
+    return Route("GET", "/v1/cluster", Role.READ, Rule.NO_SERVICE, show)
+
+
+class Purges:
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    def routes(self) -> list[Route]:
+        return [Route("POST", "/v1/purge", Role.OPERATE, Rule.IN_HANDLER, self.purge)]
+
+    async def purge(self, request: Request) -> Response:
+        params = Params(request, ("id", *PURGE_FILTERS, "finished_before", "limit", "cursor", "dry_run"))
+        query = read_query(params, request.scope, limit=PURGE_PAGE_MAX, limit_max=PURGE_PAGE_MAX)
+        if bool(query.gids) == any(map(params.text, PURGE_FILTERS)):
+            raise BadRequest(f"give either ids, or some of the filters {', '.join(PURGE_FILTERS)}")
+        if len(query.gids) > PURGE_PAGE_MAX:
+            raise BadRequest(f"give at most {PAGE_MAX} ids")
+        if query.status is not None and not query.status.is_final:
+            raise BadRequest(f"only finished transactions can be purged: status cannot be {query.status}")
+        for name in ("until", "finished_before"):
+            if params.text(name) and params.time_unix_ms(name) <= 0:  # 0 would stand for no limit
+                raise BadRequest(f"{name} must be later than 1970")
+        before_ms = params.time_unix_ms("finished_before") or self._coordinator.now_unix_ms() + 1
+        query = replace(query, finished_before_unix_ms=before_ms, is_bounded=True)
+        purge = await self._coordinator.purge(query, is_dry_run=params.flag("dry_run"))
+        return answer(
+            {
+                "purged": purge.purged,
+                "kept": purge.kept,
+                "finished_before": views.rfc3339(before_ms),
+                "next_cursor": purge.next_cursor,
+            }
+        )

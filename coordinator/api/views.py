@@ -11,24 +11,29 @@ from __future__ import annotations
 import json
 from base64 import b64encode
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from coordinator.api import explanations, step_states
 from coordinator.api.explanations import Situation
-from coordinator.coordinator import why_irreversible
+from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
-from coordinator.participants import Participant
+from coordinator.participants.reports import Participant
 from coordinator.runtime import State
+from coordinator.scope import Scope
 from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
-from coordinator.workflows import Whereabouts
+from coordinator.workflows.responses import Location
 from quorumlog._protocol.payloads import Payload, as_bytes, as_text
 from quorumlog._protocol.redaction import MASK, redact, redact_url
 
 Json: TypeAlias = dict[str, object]
+
+HIDDEN_REASON: Final = "its last calls have failed"
+"""Replaces the last error of a participant, which may be its response to another service."""
 
 
 class Context(Protocol):
@@ -44,7 +49,7 @@ class Context(Protocol):
 
     def waits_for(self, transaction: Transaction) -> Participant | None: ...
 
-    def whereabouts(self, transaction: Transaction) -> Whereabouts | None: ...
+    def location(self, transaction: Transaction) -> Location | None: ...
 
 
 def rfc3339(unix_ms: int) -> str | None:
@@ -170,7 +175,7 @@ def _situation(transaction: Transaction, context: Context) -> Situation:
         transaction,
         context.attention(transaction),
         context.waits_for(transaction),
-        context.whereabouts(transaction),
+        context.location(transaction),
         explanations.obstacle(context.state()),
         context.now(),
         context.unix_ms,
@@ -180,14 +185,14 @@ def _situation(transaction: Transaction, context: Context) -> Situation:
 def _summary(situation: Situation, context: Context) -> Json:
     transaction = situation.transaction
     has_due = not transaction.status.is_final and transaction.due < NEVER
-    participant, whereabouts = situation.participant, situation.where
+    participant, location = situation.participant, situation.location
     return {
         "gid": transaction.gid,
         "type": transaction.model,
         "status": transaction.status.value,
         "attention": situation.attention,
         "waits_for": None if participant is None else _participant(participant),
-        "runs_in": None if whereabouts is None else whereabouts._asdict(),
+        "runs_in": None if location is None else location._asdict(),
         "tags": list(transaction.tags),
         "trace_id": transaction.trace.trace_id if transaction.trace else None,
         "created": rfc3339(transaction.created_unix_ms),
@@ -347,3 +352,39 @@ def _participant(participant: Participant) -> Json:
         "failing_since": rfc3339(participant.failing_since_unix_ms),
         "paused_until": rfc3339(participant.paused_until_unix_ms),
     }
+
+
+class ServiceView:
+    """Implements `coordinator.api.views.Context`."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self.unix_ms = coordinator.unix_ms
+        self.now = coordinator.now
+        self.state = coordinator.state
+        self.location = coordinator.location
+
+    def waits_for(self, transaction: Transaction) -> Participant | None:
+        found = self._coordinator.waits_for(transaction)
+        return replace(found, reason=HIDDEN_REASON) if found and found.reason else found
+
+    def attention(self, transaction: Transaction) -> str:
+        text, found = self._coordinator.attention(transaction), self._coordinator.waits_for(transaction)
+        return text.replace(found.reason, HIDDEN_REASON) if found and found.reason else text
+
+    async def state_of(self, scope: Scope) -> State:
+        """Return the state with only a service's transactions, and the participants for which they wait.
+
+        Suspended workflows are counted without being read, since there may be millions.
+        """
+        idle = {name: service.idle() for name, service in self._coordinator.workflows.index.services.items()}
+        unfinished, attention, awaited = sum(len(idle[name]) for name in idle if scope.reaches(name)), 0, {}
+        async for transaction in self._coordinator.unfinished(without=set().union(*idle.values())):
+            if not scope.reaches(transaction.service):
+                continue
+            unfinished += 1
+            attention += bool(self.attention(transaction))
+            if participant := self.waits_for(transaction):
+                awaited[participant.address] = participant
+        state = self._coordinator.state()
+        return replace(state, unfinished=unfinished, attention=attention, participants=(*awaited.values(),))

@@ -17,19 +17,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
-from coordinator.attention.causes import cause_of, workflow_failure
-from coordinator.participants import Participant
+from coordinator.participants.reports import Participant
+from coordinator.participants.target import route_of
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Write
 from coordinator.storage.queries import Page, Query
+from coordinator.storage.workflows import call_of
 from coordinator.transaction import Transaction
 from quorumlog._protocol.backoff import backoff_s
+from quorumlog._protocol.redaction import redact
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +48,14 @@ BACKOFF_S_MAX: Final = 900.0
 EXAMPLES: Final = 5
 RESOLVED_AFTER_MS: Final = 120_000
 """A cause that has been absent for this long is resolved. If it comes back, it is notified again."""
+
+SUMMARY_CHARACTERS_MAX: Final = 200
+
+_FAILING_STEP: Final = re.compile(r"\S+, (?P<step>.+?): \d+ failures in a row, the last one: (?P<error>\w+)")
+"""How workers report a step that keeps failing."""
+_FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
+"""The class of an exception, or our own words up to where they quote something."""
+_NUMBER: Final = re.compile(r"\b\d[\d.]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,8 +217,8 @@ class Alerts:
         found: dict[str, list[Transaction]] = {}
         for transaction in transactions:
             cause = cause_of(transaction, self._coordinator.waits_for(transaction))
-            has_room = cause in found or len(found) < CAUSES_MAX
-            found.setdefault(cause if has_room else OTHER_CAUSES, []).append(transaction)
+            has_capacity = cause in found or len(found) < CAUSES_MAX
+            found.setdefault(cause if has_capacity else OTHER_CAUSES, []).append(transaction)
         return found
 
     def _notice(self, cause: str, since: int, transactions: Sequence[Transaction], name: str) -> Notice:
@@ -220,3 +231,51 @@ class Alerts:
 def _name(recipient: Recipient) -> str:
     """Return a hash that identifies a recipient in the store. Its URL may contain a secret."""
     return sha256(f"{recipient.after_ms} {recipient.target}".encode()).hexdigest()[:16]
+
+
+def cause_of(transaction: Transaction, participant: Participant | None) -> str:
+    """Return the cause of a transaction that needs attention. `participant` is the one that it waits for.
+
+    Failures that one repair ends have the same cause, and others have different ones:
+
+        a participant fails    its address or route               http://pay:80/orders/*/take
+        a workflow fails       its function, step and exception   workflow order of shop: KeyError in charge
+
+    People without a token read notices. So these never have the message of a workflow's exception, which may
+    quote any value.
+    """
+    if failure := workflow_failure(transaction):
+        return failure
+    calls = transaction.calls
+    if participant is not None and participant.failing_since_unix_ms:
+        return participant.address
+    if not calls:
+        return _summary(transaction.last_error)
+    # The check-back of a message may give unclear answers without ever failing.
+    key = max(calls, key=lambda key: (calls[key].failures, calls[key].attempts))
+    return route_of(transaction.url(key))
+
+
+def workflow_failure(transaction: Transaction) -> str:
+    """Return how a workflow fails, without any of its values; "" for anything else."""
+    call = call_of(transaction)
+    if call is None or not transaction.last_error:
+        return ""
+    return f"workflow {call.function} of {call.service}: {_summary(transaction.last_error)}"
+
+
+def failing_step(report: str) -> str:
+    """Return the name or the URL of the step that a worker reports as failing; "" if it reports none."""
+    failing = _FAILING_STEP.match(report)
+    return redact(failing["step"]) if failing else ""
+
+
+def _summary(report: str) -> str:
+    """Return the part of a report that is the same for all workflows that fail in the same way."""
+    if failing := _FAILING_STEP.match(report):
+        step = failing_step(report)
+        summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"
+    else:
+        clause = _FIRST_CLAUSE.match(report)
+        summary = _NUMBER.sub("N", clause[0].strip() if clause else "")
+    return summary[:SUMMARY_CHARACTERS_MAX] or "an error"

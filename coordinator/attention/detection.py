@@ -23,7 +23,7 @@ from typing import Final
 from coordinator.errors import Unreadable
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
-from coordinator.participants import Participant, called_by
+from coordinator.participants.reports import Participant, called_by
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Transaction

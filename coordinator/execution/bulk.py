@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from coordinator.execution.calls import Epoch
+from coordinator.execution.membership import Epoch
 from coordinator.storage.keys import REGISTRY
-from coordinator.storage.kv import KV, KVUnavailable, Write, together
+from coordinator.storage.kv import KV, KVUnavailable, Write, combined
 
 OPERATIONS_MAX: Final = 64
 """The size limit of a group. The store is fastest with txns up to this size, and etcd accepts 128
@@ -37,7 +37,7 @@ async def try_write(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> boo
     although it is available."""
     fence = Write({REGISTRY: epoch.revision} if epoch else {})
     try:
-        return await kv.write(together([fence, *writes])) is not None
+        return await kv.write(combined([fence, *writes])) is not None
     except KVUnavailable as error:
         if error.may_be_applied:
             raise

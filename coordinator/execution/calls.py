@@ -9,12 +9,14 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from coordinator.dependencies import Dependencies
 from coordinator.execution import redeliveries
-from coordinator.participants import Answer, Request, Slot, address_of
-from coordinator.participants.target import parse_url
+from coordinator.execution.membership import Epoch
+from coordinator.participants.admission import Slot
+from coordinator.participants.protocol import Answer, Request
+from coordinator.participants.target import address_of, parse_url
 from coordinator.payloads import MissingResult, fill_in_results
 from coordinator.transaction import CallKey, Result, Transaction
 from quorumlog._protocol.answers import NEVER_CAME
@@ -31,37 +33,6 @@ BODIES_CHARACTERS_MAX: Final = 400_000
 
 class EpochLost(Exception):
     """This executor has been fenced: it is no longer in the executor registry."""
-
-
-class Epoch(Protocol):
-    """An executor's lease on the right to call participants. It is lost when the executor is fenced."""
-
-    @property
-    def owner(self) -> int:
-        """The number of this executor, which is stored as the `owner` of its transactions."""
-        ...
-
-    @property
-    def number(self) -> int:
-        """The current epoch number, which grows with each change of the executor registry."""
-        ...
-
-    @property
-    def revision(self) -> int:
-        """The fencing token: the revision of the registry, on which every write is conditional."""
-        ...
-
-    def is_registered(self, owner: int) -> bool:
-        """Return whether the executor with this number is in the registry."""
-        ...
-
-    @property
-    def is_lost(self) -> bool: ...
-
-    @property
-    def is_ending(self) -> bool:
-        """Whether this member is shutting down: calls in flight may finish, but no new ones begin."""
-        ...
 
 
 class EndedAttempt(NamedTuple):
@@ -84,9 +55,9 @@ class _Call(NamedTuple):
 class Calls:
     """The calls in flight of one transaction."""
 
-    def __init__(self, tools: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
+    def __init__(self, deps: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
         """`notify` is called whenever a call has ended."""
-        self._tools = tools
+        self._deps = deps
         self._epoch = epoch
         self._notify = notify
         self._calls: dict[CallKey, _Call] = {}
@@ -102,11 +73,11 @@ class Calls:
         for key, slot in slots.items():
             answer = asyncio.create_task(self._call(transaction, key, slot))
             answer.add_done_callback(partial(self._ended, slot))
-            self._calls[key] = _Call(transaction.call(key).number, self._tools.unix_ms(), answer)
+            self._calls[key] = _Call(transaction.call(key).number, self._deps.unix_ms(), answer)
 
     async def make(self, transaction: Transaction, key: CallKey, slot: Slot) -> EndedAttempt:
         """Make a call, and return how it ended."""
-        number, started_unix_ms = transaction.calls[key].number, self._tools.unix_ms()
+        number, started_unix_ms = transaction.calls[key].number, self._deps.unix_ms()
         try:
             return EndedAttempt(key, number, started_unix_ms, await self._call(transaction, key, slot))
         except BaseException:
@@ -136,7 +107,7 @@ class Calls:
             call.answer.cancel()
 
     def _lost(self, call: _Call) -> Answer:
-        took_ms = self._tools.unix_ms() - call.started_unix_ms
+        took_ms = self._deps.unix_ms() - call.started_unix_ms
         return Answer(Result.LOST, None, "this node was stopped during the call", took_ms, "")
 
     def _ended(self, slot: Slot, _: asyncio.Task[Answer]) -> None:
@@ -160,7 +131,7 @@ class Calls:
             request = replace(request, timeout_s=left_s, needs_new_connection=True)
             answer, is_from_elsewhere = await self._send(request, check_back)
         answer.digest = request.digest
-        self._tools.counts.calls[answer.result] += 1
+        self._deps.metrics.calls[answer.result] += 1
         slot.release(None if is_from_elsewhere else answer, timeout_s)
         return answer
 
@@ -172,7 +143,7 @@ class Calls:
             if (answer.status, answer.detail) != (404, NEVER_CAME):
                 return answer, address_of(check_back) != address_of(request.url)
             request = replace(request, timeout_s=request.timeout_s - answer.duration_ms / 1000)
-        return await self._tools.participants.call(request), False
+        return await self._deps.participants.call(request), False
 
     async def _check_back(self, request: Request, check_back: str) -> Answer:
         """Ask the participant for the result of earlier attempts, within half of the call's timeout."""
@@ -180,7 +151,7 @@ class Calls:
         question = replace(
             request, url=check_back, payload="", protocol="", timeout_s=timeout_s, is_idempotent=True
         )
-        return await self._tools.participants.call(question)
+        return await self._deps.participants.call(question)
 
     def _request(self, transaction: Transaction, key: CallKey, timeout_s: int) -> Request:
         branch = transaction.branch(key.branch_id)

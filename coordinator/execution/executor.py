@@ -1,4 +1,4 @@
-"""Executes this node's transactions while it is in the registry (`coordinator.execution.executor_registry`).
+"""Executes this node's transactions while it is in the registry (`coordinator.execution.membership`).
 
 A transaction has a runner only while there is something to do for it. Otherwise it waits in the timer queue.
 """
@@ -13,7 +13,7 @@ from typing import Final
 from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.calls import EpochLost
-from coordinator.execution.membership import HeldEpoch, Membership
+from coordinator.execution.membership import Epoch, Membership
 from coordinator.execution.retention import remove_old
 from coordinator.execution.runner import Runner
 from coordinator.execution.timer_queue import TimerQueue
@@ -45,12 +45,12 @@ BUG_BACKOFF_MS: Final = 30_000
 
 class Executor:
     def __init__(
-        self, timers: TimerQueue, tools: Dependencies, membership: Membership, retention_s: int
+        self, timers: TimerQueue, deps: Dependencies, membership: Membership, retention_s: int
     ) -> None:
         """`retention_s`: how long finished transactions are kept."""
         self._loop = asyncio.get_running_loop()
         self._timers = timers
-        self._tools = tools
+        self._deps = deps
         self._retention_s = retention_s
         self._membership = membership
         self._runners: dict[str, Runner] = {}
@@ -60,7 +60,7 @@ class Executor:
         """Unfinished transactions whose runner on this node ended before it had recorded all its calls."""
         timers.on_change = lambda gid, revision: self._runners[gid].on_change(revision)
         timers.on_drop = self._leave_wait_queues
-        tools.admission.on_dequeue = self._on_dequeued
+        deps.admission.on_dequeue = self._on_dequeued
 
     async def run(self) -> None:
         """Join the registry and execute transactions, and rejoin after being fenced, until cancelled."""
@@ -73,7 +73,7 @@ class Executor:
             finally:
                 epoch.is_lost = True
                 await self._end_runners()
-                for gid in self._tools.admission.clear_queues():
+                for gid in self._deps.admission.clear_queues():
                     self._timers.make_due(gid)  # it lost its wait queue, so nothing else wakes it
             logger.info("this member is no longer an executor of transactions; it rejoins when there is work")
 
@@ -101,7 +101,7 @@ class Executor:
         if epoch is None or not (self._has_capacity(epoch) and self._timers.reserve(transaction.gid)):
             return None
         transaction.owner = epoch.owner
-        runner = Runner(transaction.gid, self._tools, epoch, self._loop, Stored(transaction))
+        runner = Runner(transaction.gid, self._deps, epoch, self._loop, Stored(transaction))
         self._start(runner, epoch)
         return await runner.created
 
@@ -121,7 +121,7 @@ class Executor:
         epoch, gid = self._membership.held, changed.transaction.gid
         assert epoch is not None
         self._timers.take_early(gid)
-        runner = Runner(gid, self._tools, epoch, self._loop, changed)
+        runner = Runner(gid, self._deps, epoch, self._loop, changed)
         self._start(runner, epoch)
         return bool(await runner.created)
 
@@ -134,7 +134,7 @@ class Executor:
         await runner.is_settled.wait()
         return runner.outcome
 
-    async def _work(self, epoch: HeldEpoch) -> None:
+    async def _work(self, epoch: Epoch) -> None:
         """Run due transactions until the epoch is lost."""
         background = [
             asyncio.create_task(self._membership.send_heartbeats(epoch)),
@@ -142,14 +142,12 @@ class Executor:
         ]
         for task in background:
             task.add_done_callback(lambda task: self._background_ended(task, epoch))
-        timers, clock = self._timers, self._tools.clock
+        timers, clock = self._timers, self._deps.clock
         try:
             while not epoch.is_lost:
                 timers.changed.clear()
                 while self._has_capacity(epoch) and (gid := timers.take(clock.now())) is not None:
-                    runner = Runner(
-                        gid, self._tools, epoch, self._loop, is_first=gid not in self._interrupted
-                    )
+                    runner = Runner(gid, self._deps, epoch, self._loop, is_first=gid not in self._interrupted)
                     self._start(runner, epoch)
                     await asyncio.sleep(0)  # thousands may be due, and must not starve Raft
                 next_at = timers.next_at() if self._has_capacity(epoch) else None
@@ -162,30 +160,30 @@ class Executor:
                 task.cancel()
             await asyncio.wait(background)
 
-    async def _run_primary_tasks(self, epoch: HeldEpoch) -> None:
+    async def _run_primary_tasks(self, epoch: Epoch) -> None:
         """Once this node is the primary executor, run the housekeeping for the whole cluster."""
         await epoch.is_primary.wait()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(remove_old(self._tools, epoch, self._retention_s))
-            tasks.create_task(model_index.complete(self._tools, epoch))
+            tasks.create_task(remove_old(self._deps, epoch, self._retention_s))
+            tasks.create_task(model_index.complete(self._deps, epoch))
 
-    def _has_capacity(self, epoch: HeldEpoch) -> bool:
+    def _has_capacity(self, epoch: Epoch) -> bool:
         return len(self._runners) < RUNNERS_MAX and not (epoch.is_ending or epoch.is_lost)
 
-    def _background_ended(self, task: asyncio.Task[None], epoch: HeldEpoch) -> None:
+    def _background_ended(self, task: asyncio.Task[None], epoch: Epoch) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("the executor of transactions restarts after an internal error", exc_info=error)
             epoch.is_lost = True
             self._timers.changed.set()
 
-    def _start(self, runner: Runner, epoch: HeldEpoch) -> None:
+    def _start(self, runner: Runner, epoch: Epoch) -> None:
         gid = runner.gid
         self._runners[gid] = runner
         self._tasks[gid] = self._loop.create_task(self._run(runner, epoch), name=f"transaction {gid}")
 
-    async def _run(self, runner: Runner, epoch: HeldEpoch) -> None:
+    async def _run(self, runner: Runner, epoch: Epoch) -> None:
         gid = runner.gid
-        clock = self._tools.clock
+        clock = self._deps.clock
         again_at = 0
         try:
             again_at = await runner.run() or clock.now() + IDLE_DELAY_MS
@@ -220,8 +218,8 @@ class Executor:
             self._leave_wait_queues(gid)
 
     def _leave_wait_queues(self, gid: str) -> None:
-        if gid in self._tools.admission:
-            self._loop.call_soon(self._tools.admission.admit, gid, ())
+        if gid in self._deps.admission:
+            self._loop.call_soon(self._deps.admission.admit, gid, ())
 
     def _release(self, runner: Runner, again_at: int) -> None:
         del self._runners[runner.gid], self._tasks[runner.gid]

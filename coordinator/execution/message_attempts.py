@@ -33,7 +33,7 @@ import json
 from typing import Final
 
 from coordinator.models.message import ATTEMPT_CHECK_BACK, CHECK_BACK, CONTROL_CHECK_BACK
-from coordinator.participants import Request
+from coordinator.participants.protocol import Request
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.payload_digests import branch_digest

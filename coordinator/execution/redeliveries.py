@@ -8,7 +8,7 @@ report is stored with the outcome of its call, so after a crash the barrier repo
 from __future__ import annotations
 
 from coordinator.execution import message_attempts
-from coordinator.participants import Answer, Request
+from coordinator.participants.protocol import Answer, Request
 from coordinator.transaction import CallKey, CallStatus, Result, Transaction
 from quorumlog._protocol.redeliveries import (
     ACTION_DONE,

@@ -3,6 +3,11 @@
 Each write deletes some transactions and stores their tombstones, on condition that they and their buckets
 (`coordinator.storage.tombstones`) are unchanged. So any node may remove any finished transaction at any time,
 and a crash leaves each either whole or removed. Concurrent writes are given different buckets.
+
+The tombstone keeps the id and the outcome, so that a late retry of the request gets the original answer. It
+goes into a segment (`coordinator.storage.tombstones`), or under the key `state` until the cluster has
+switched to packed transactions. `coordinator.execution.retention` decides when to remove a transaction, and
+its tombstone.
 """
 
 from __future__ import annotations
@@ -16,12 +21,28 @@ from typing import Final, NamedTuple
 from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import try_write, write_all
-from coordinator.execution.calls import Epoch
+from coordinator.execution.membership import Epoch
 from coordinator.storage import encoding, format_record, keys, tombstones, workflows
-from coordinator.storage.kv import KV
-from coordinator.storage.records import Stored
-from coordinator.storage.removal import deleting_write, removal_write
+from coordinator.storage.encoding import WORKFLOW, UnknownVersion, encode_tombstone
+from coordinator.storage.keys import (
+    FORGET,
+    branch_key,
+    gid_of,
+    group,
+    indexes,
+    packed_key,
+    request_key,
+    result_key,
+    state_key,
+    timed_key,
+)
+from coordinator.storage.kv import KV, Item, Write
+from coordinator.storage.records import ATTEMPTS_IN_STATE, Stored
 from coordinator.storage.tombstones import SEGMENT_BYTES_MAX, SEGMENT_IDS_MAX, Bucket
+from coordinator.transaction import (
+    TWO_PHASE,
+    Transaction,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +50,9 @@ HELD_BYTES_MAX: Final = 4 << 20
 """About how much of payloads or results is held in memory, and written concurrently."""
 CONFLICTS_MAX: Final = 5
 """After this many rounds in which nobody has changed their buckets, the remaining transactions stay."""
+
+_HAS_RESULT: Final = b"result"
+"""The index entry of a tombstone whose result has its own key."""
 
 
 class _Removal(NamedTuple):
@@ -41,7 +65,7 @@ class _Removal(NamedTuple):
         return self.stored.transaction.gid
 
 
-async def remove(tools: Dependencies, finished: Iterable[Stored], epoch: Epoch | None = None) -> int:
+async def remove(deps: Dependencies, finished: Iterable[Stored], epoch: Epoch | None = None) -> int:
     """Remove transactions, as `records.read` has returned them, and return how many are gone.
 
     Those that are unfinished, damaged or changed since are left alone. An executor passes its `epoch`.
@@ -54,19 +78,19 @@ async def remove(tools: Dependencies, finished: Iterable[Stored], epoch: Epoch |
         if not (stored.revision and transaction.status.is_final):
             continue
         with suppress(Unreadable, encoding.UnknownVersion):
-            result = await workflows.result(tools.kv, stored) if transaction.model == "workflow" else ""
+            result = await workflows.result(deps.kv, stored) if transaction.model == "workflow" else ""
             removals.append(_Removal(stored, result, encoding.encode_tombstone(transaction, result)))
             size += len(result)
         if size > HELD_BYTES_MAX:
-            count += await _remove(tools, removals, epoch)
+            count += await _remove(deps, removals, epoch)
             removals, size = [], 0
-    return count + await _remove(tools, removals, epoch) if removals else count
+    return count + await _remove(deps, removals, epoch) if removals else count
 
 
-async def _remove(tools: Dependencies, removals: Sequence[_Removal], epoch: Epoch | None) -> int:
-    kv, forget_ms = tools.kv, tools.clock.steady.now() + tools.id_retention_s * 1000
+async def _remove(deps: Dependencies, removals: Sequence[_Removal], epoch: Epoch | None) -> int:
+    kv, forget_ms = deps.kv, deps.clock.steady.now() + deps.id_retention_s * 1000
     if await format_record.is_packed(kv):
-        count, rejected = await _move_to_segments(tools, removals, forget_ms, epoch)
+        count, rejected = await _move_to_segments(deps, removals, forget_ms, epoch)
         if not rejected:
             return count
         removals = rejected
@@ -86,14 +110,14 @@ async def _remove(tools: Dependencies, removals: Sequence[_Removal], epoch: Epoc
 
 
 async def _move_to_segments(
-    tools: Dependencies, removals: Sequence[_Removal], forget_ms: int, epoch: Epoch | None
+    deps: Dependencies, removals: Sequence[_Removal], forget_ms: int, epoch: Epoch | None
 ) -> tuple[int, list[_Removal]]:
     """Return how many transactions were removed, and those whose writes the store has rejected."""
-    kv, reader = tools.kv, tombstones.Reader(tools.kv)
+    kv, reader = deps.kv, tombstones.Reader(deps.kv)
 
     async def write(segment: Sequence[_Removal], buckets: Mapping[str, Bucket]) -> bool | None:
         added = {each.gid: each.tombstone for each in segment}
-        adding = tombstones.adding_write(added, buckets, forget_ms, tools.clock.steady.at_least())
+        adding = tombstones.adding_write(added, buckets, forget_ms, deps.clock.steady.at_least())
         return await try_write([adding, *(deleting_write(each.stored) for each in segment)], kv, epoch)
 
     count, conflicts, ids_max = 0, 0, SEGMENT_IDS_MAX
@@ -145,3 +169,64 @@ async def _unchanged(kv: KV, removals: Iterable[_Removal]) -> list[_Removal]:
             if state is not None and state.revision == each.stored.revision:
                 found.append(each)
     return found
+
+
+def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = "") -> Write:
+    """Return the write that replaces a finished transaction by a tombstone under `state`, which expires at
+    `forget_steady_ms`. `result` is that of a workflow, as JSON. If it is None, the result stays under its own
+    key: with the escapes that it needs in a tombstone, it may be too large for a write."""
+    transaction = stored.transaction
+    gid = transaction.gid
+    key = state_key(gid)
+    expiry = timed_key(FORGET, forget_steady_ms, gid)
+    puts = {key: encode_tombstone(transaction, result or ""), expiry: _HAS_RESULT if result is None else b""}
+    write = deleting_write(stored)
+    write.puts, write.deletes = puts, [each for each in write.deletes if each != key]
+    if result is None:
+        kept = result_key(gid, WORKFLOW)
+        write.deleted_ranges = [(group(gid), kept), (kept + "\0", key)]
+    return write
+
+
+def deleting_write(stored: Stored) -> Write:
+    """Return the write that deletes all keys of a transaction. If that has finished, combine it with the
+    write of its tombstone."""
+    gid = stored.transaction.gid
+    key = state_key(gid)
+    deletes = [*{**indexes(stored.transaction), **stored.indexes}, key]
+    parts = _other_keys(stored)
+    if parts is None:
+        return Write({key: stored.revision}, {}, deletes, [(group(gid), key)])
+    return Write({key: stored.revision}, {}, [*deletes, *parts, packed_key(gid)])
+
+
+def trimmed_range(transaction: Transaction) -> tuple[str, str]:
+    """Return the range of a finished transaction's keys that its tombstone will not need."""
+    gid = transaction.gid
+    return group(gid), result_key(gid, WORKFLOW) if transaction.model == "workflow" else state_key(gid)
+
+
+async def forgetting_write(kv: KV, expiry: Item) -> Write:
+    """Return the write that deletes a tombstone under `state`, given its entry in the index of those."""
+    gid = gid_of(expiry.key)
+    try:
+        revision = state.revision if (state := await kv.get(state_key(gid))) else 0
+    except Unreadable as error:
+        revision = error.revision
+    with suppress(Unreadable, UnknownVersion):
+        if await kv.get(request_key(gid)) is None:  # after a repair, another transaction may have the id
+            result = [result_key(gid, WORKFLOW)] if expiry.value == _HAS_RESULT else []
+            return Write({state_key(gid): revision}, deletes=[expiry.key, state_key(gid), *result])
+    return Write()
+
+
+def _other_keys(stored: Stored) -> Sequence[str] | None:
+    """Return the keys of a transaction other than its state; None if there are many. The store deletes a few
+    keys much faster than a range."""
+    transaction, gid = stored.transaction, stored.transaction.gid
+    parts = [request_key(gid), *(result_key(gid, branch_id) for branch_id in stored.results)]
+    if transaction.model == "workflow":
+        return None
+    if transaction.model in TWO_PHASE:
+        parts += [branch_key(gid, branch.branch_id) for branch in transaction.branches]
+    return parts if max(len(parts), transaction.attempts) <= ATTEMPTS_IN_STATE else None

@@ -17,18 +17,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import try_write, write_all
-from coordinator.execution.calls import Epoch
-from coordinator.execution.removals import HELD_BYTES_MAX, remove
+from coordinator.execution.membership import Epoch, Membership
+from coordinator.execution.removals import HELD_BYTES_MAX, forgetting_write, remove
 from coordinator.storage import encoding, keys, records, tombstones
-from coordinator.storage.children import Parents
-from coordinator.storage.kv import Item, KVUnavailable, Write
+from coordinator.storage.journals import Parents
+from coordinator.storage.kv import Item, KVUnavailable, Write, prefix_end
 from coordinator.storage.records import Stored
-from coordinator.storage.removal import forgetting_write
 from coordinator.storage.tombstones import SEGMENTS_BATCH
 from coordinator.transaction import Status
 
@@ -46,22 +46,27 @@ REMOVAL_BATCH: Final = 16 * tombstones.SEGMENT_IDS_MAX
 """How many transactions are removed concurrently. A busy coordinator finishes hundreds during one write."""
 YIELD_S: Final = 0.005
 
+SCANS_MISSED: Final = 2
+"""A removal is overdue once a live primary would have scanned for it this often."""
+OVERDUE_BACKOFF_S_MAX: Final = 3_600.0
+"""What cannot be removed, such as a damaged record, stays overdue. It must not keep the cluster busy."""
 
-async def remove_old(tools: Dependencies, epoch: Epoch, retention_s: int) -> None:
+
+async def remove_old(deps: Dependencies, epoch: Epoch, retention_s: int) -> None:
     """Remove old transactions until the epoch is lost."""
-    retention = _Retention(tools, epoch, retention_s * 1000)
+    retention = _Retention(deps, epoch, retention_s * 1000)
     while not epoch.is_lost:
         try:
-            await retention.remove_finished(tools.unix_ms())
-            await retention.forget(tools.clock.steady.at_least())
+            await retention.remove_finished(deps.unix_ms())
+            await retention.forget(deps.clock.steady.at_least())
         except KVUnavailable as error:
             logger.info("cannot remove old transactions, will retry: %s", error)
         await asyncio.sleep(min(SCAN_INTERVAL_S, max(retention_s, 1)))
 
 
 class _Retention:
-    def __init__(self, tools: Dependencies, epoch: Epoch, retention_ms: int) -> None:
-        self._tools = tools
+    def __init__(self, deps: Dependencies, epoch: Epoch, retention_ms: int) -> None:
+        self._deps = deps
         self._retention_ms = retention_ms
         self._epoch = epoch
         self._scanned_until = 0
@@ -94,7 +99,7 @@ class _Retention:
 
     async def forget(self, until: int) -> None:
         """Delete the tombstones that expire before `until`."""
-        kv, reader = self._tools.kv, tombstones.Reader(self._tools.kv)
+        kv, reader = self._deps.kv, tombstones.Reader(self._deps.kv)
         since = self._forgotten_until if self._forgotten_until <= until else 0  # 0 if the clock went back
         is_complete = True
         async for items in self._read(*_expiring(keys.FORGET, since, until)):
@@ -112,7 +117,7 @@ class _Retention:
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
-            items = await self._tools.kv.range(first, end, limit=limit)
+            items = await self._deps.kv.range(first, end, limit=limit)
             self._reading_s += loop.time() - began_s
             if not items:
                 return
@@ -122,7 +127,7 @@ class _Retention:
 
     async def _remove(self, items: Sequence[Item]) -> None:
         """Remove transactions, given their index entries. The next full scan finds those that are left."""
-        loop, kv, steady = asyncio.get_running_loop(), self._tools.kv, self._tools.clock.steady
+        loop, kv, steady = asyncio.get_running_loop(), self._deps.kv, self._deps.clock.steady
         due: list[Stored] = []
         stale, characters, parents = [], 0, Parents(kv)
         for number, item in enumerate(items, 1):
@@ -144,11 +149,45 @@ class _Retention:
             due.append(stored)
             characters += len(transaction.custom_data) + sum(len(b.payload) for b in transaction.branches)
             if characters > HELD_BYTES_MAX:
-                await remove(self._tools, due, self._epoch)
+                await remove(self._deps, due, self._epoch)
                 due, characters = [], 0
-        await remove(self._tools, due, self._epoch)
+        await remove(self._deps, due, self._epoch)
         await write_all(stale, kv, self._epoch)
 
 
 def _expiring(prefix: str, since_ms: int, until_ms: int) -> tuple[str, str]:
     return keys.timed_key(prefix, since_ms, ""), keys.timed_key(prefix, until_ms, "")
+
+
+async def watch_removals(deps: Dependencies, membership: Membership, retention_s: int) -> None:
+    """Wake the executors whenever a removal is overdue, until cancelled.
+
+    The primary executor removes old transactions (`coordinator.execution.retention`). But nodes register only
+    when there is work, and idle executors send no heartbeats. So after a restart, or the death of an idle
+    primary, nobody would remove anything. Therefore every idle node looks for removals that are overdue, and
+    then has the executors prove that they are alive.
+    """
+    pause_s = interval_s = min(SCAN_INTERVAL_S, max(retention_s, 1))
+    grace_ms = round(SCANS_MISSED * interval_s * 1000)
+    while True:
+        await asyncio.sleep(pause_s)
+        last_s, pause_s = pause_s, interval_s
+        with suppress(KVUnavailable):
+            if membership.may_lack_primary and await _is_overdue(deps, retention_s * 1000, grace_ms):
+                await deps.kv.catch_up()  # an outage must not prolong the backoff
+                await membership.wake()
+                pause_s = min(2 * last_s, OVERDUE_BACKOFF_S_MAX)
+
+
+async def _is_overdue(deps: Dependencies, retention_ms: int, grace_ms: int) -> bool:
+    """Return whether a transaction should have been removed, or an id forgotten, `grace_ms` ago."""
+    latest = max(deps.unix_ms() - retention_ms - grace_ms, 0)
+    for index in (keys.status_prefix(status) for status in Status if status.is_final):
+        entries = await deps.kv.range(index + keys.age(latest), prefix_end(index), limit=BATCH)
+        if any(int(entry.value) <= latest for entry in entries):
+            return True
+    expired_ms = max(deps.clock.steady.now() - grace_ms, 0)
+    for index in (keys.FORGET, keys.REMOVED):
+        if await deps.kv.range(index, keys.timed_key(index, expired_ms, ""), limit=1):
+            return True
+    return False

@@ -1,7 +1,7 @@
 """A timer queue of all unfinished transactions, ordered by when each is next due.
 
 Every node keeps it up to date from the store's change feed. It tracks the transactions of all nodes, but
-hands out only those that this node owns (`coordinator.execution.executor_registry`). So when an executor
+hands out only those that this node owns (`coordinator.execution.membership`). So when an executor
 fails, the others can take over its work without reading anything first.
 
 A transaction that was handed to a runner is *taken*, and is not due again until the runner releases it.
@@ -45,7 +45,7 @@ class TimerQueue:
         """Called with the id and the new revision when a taken transaction changes."""
         self.on_drop: Callable[[str], None] = lambda gid: None
         """Called when a transaction that is not taken finishes, or turns out to belong to another node."""
-        self.on_doubt: Callable[[str], None] = lambda gid: None
+        self.on_inconsistent: Callable[[str], None] = lambda gid: None
         """Called when the entry of a transaction, or its absence, may not agree with its state."""
         self.is_mine: Callable[[str, int], bool] = lambda gid, owner: True
         """Whether this node executes a transaction, given its owner."""
@@ -85,7 +85,7 @@ class TimerQueue:
         """Compare a transaction's entry, if it has one, with those that belong to its state."""
         entry = self._stored.get(gid)
         if entry is not None and indexes.get(entry.key) != b"%d" % entry.due:
-            self.on_doubt(gid)
+            self.on_inconsistent(gid)
 
     def by_status(self) -> dict[Status, int]:
         """Return how many transactions have each unfinished status."""
@@ -98,7 +98,7 @@ class TimerQueue:
         """Read the whole timer queue from the store."""
         items = [item for index in keys.PENDING for item in await self._kv.range(index, prefix_end(index))]
         for gid in self._stored.keys() - {keys.gid_of(item.key) for item in items}:
-            self.on_doubt(gid)
+            self.on_inconsistent(gid)
         self._stored.clear()
         self._next.clear()
         self._heap.clear()
@@ -108,7 +108,7 @@ class TimerQueue:
             with suppress(Unreadable):  # the primary gets it
                 state = await self._kv.get(keys.state_key(gid))
                 if state is None:
-                    self.on_doubt(gid)
+                    self.on_inconsistent(gid)
                 elif owner := encoding.owner_of(state.value):
                     self._owners[gid] = owner
             self._update(item.key, item.value, item.revision)

@@ -24,12 +24,12 @@ from typing import Final
 
 from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
+from coordinator.execution.removals import trimmed_range
 from coordinator.execution.retention import BATCH, SCAN_INTERVAL_S, YIELD_S
 from coordinator.migrations.records import survives_trimming
 from coordinator.storage import encoding, keys, packing, records
-from coordinator.storage.children import Parents
+from coordinator.storage.journals import Parents
 from coordinator.storage.kv import DeleteRange, Item, KVUnavailable, prefix_end
-from coordinator.storage.removal import trimmed_range
 from coordinator.storage.tombstones import SEGMENTS_BATCH
 from coordinator.transaction import Status
 
@@ -42,11 +42,11 @@ PAUSE_S_MAX: Final = 60.0
 
 class Trimmer:
     def __init__(
-        self, tools: Dependencies, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
+        self, deps: Dependencies, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
     ) -> None:
         """`is_needed` returns whether the store is full, and transactions are not paused."""
-        self._kv = tools.kv
-        self._tools = tools
+        self._kv = deps.kv
+        self._deps = deps
         self._delete_range = delete_range
         self._retention_s = retention_s
         self._is_needed = is_needed
@@ -72,7 +72,7 @@ class Trimmer:
 
     async def _trim_finished(self) -> int:
         """Trim the transactions whose retention period has ended. Return their number."""
-        newest, count = keys.age(max(self._tools.unix_ms() - self._retention_s * 1000, 0)), 0
+        newest, count = keys.age(max(self._deps.unix_ms() - self._retention_s * 1000, 0)), 0
         for index in (keys.status_prefix(status) for status in Status if status.is_final):
             async for entries in self._read(index + newest, prefix_end(index)):
                 parents = Parents(self._kv)
@@ -90,7 +90,7 @@ class Trimmer:
             return None
         transaction = stored.transaction
         finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
-        if finished_ms + self._retention_s * 1000 > self._tools.clock.steady.at_least():
+        if finished_ms + self._retention_s * 1000 > self._deps.clock.steady.at_least():
             return None
         (as_stored,) = await self._kv.range(state.key, prefix_end(keys.GROUP), limit=1) or [state]
         if packing.is_packed(as_stored.value):  # it has moved here from our own store, and has only this key
@@ -101,7 +101,7 @@ class Trimmer:
 
     async def _forget(self) -> int:
         """Delete the expired tombstones. Return their number."""
-        now, count = self._tools.clock.steady.at_least(), 0
+        now, count = self._deps.clock.steady.at_least(), 0
         async for segments in self._read(keys.REMOVED, keys.timed_key(keys.REMOVED, now, ""), SEGMENTS_BATCH):
             await self._delete([(each.key, each.key + "\0") for each in segments])
             count += sum(len(packing.unpack(each.value)) for each in segments)

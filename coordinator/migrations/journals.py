@@ -13,7 +13,7 @@ import json
 from typing import Any, Final
 
 from coordinator.storage import encoding, journals, keys, workflows
-from coordinator.storage.kv import KV, Item, Write, prefix_end, together
+from coordinator.storage.kv import KV, Item, Write, combined, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.transaction import Status, Transaction
 from quorumlog._protocol.entries import Entry
@@ -32,7 +32,7 @@ def conversion(stored: Stored, state: Item, unix_ms: int) -> Write:
         state.key: workflows.encode_run(run),
         journals.chunk_key(transaction.gid, 0): encoding.encode([*map(Entry.to_json, entries)]),
     }
-    return together([Write({state.key: state.revision}, puts), stored.update()])
+    return combined([Write({state.key: state.revision}, puts), stored.update()])
 
 
 def converted(transaction: Transaction, run: Run, unix_ms: int) -> tuple[Run, list[Entry]]:

@@ -14,7 +14,7 @@ from typing import Final
 from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import write_all
-from coordinator.execution.calls import Epoch
+from coordinator.execution.membership import Epoch
 from coordinator.models import MODELS
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.index_cursors import IntersectionCursor, UnionCursor
@@ -30,9 +30,9 @@ BATCH: Final = 64
 _PREFIXES: Final = [keys.model_prefix(model) for model in MODELS]
 
 
-async def complete(tools: Dependencies, epoch: Epoch) -> None:
+async def complete(deps: Dependencies, epoch: Epoch) -> None:
     """Repair the model index, unless it is known to be complete."""
-    kv = tools.kv
+    kv = deps.kv
     while not epoch.is_lost:
         try:
             if await records.lists_models(kv):

@@ -48,11 +48,11 @@ def in_order(orders: Orders, count: int) -> Sequence[int]:
 
 
 def _cycle(orders: Orders, placed: Collection[int], step: int) -> str:
-    way: list[int] = []
-    while step not in way:
-        way.append(step)
+    path: list[int] = []
+    while step not in path:
+        path.append(step)
         step = next(earlier for earlier in orders[step] if earlier not in placed)
-    return " after ".join(map(str, [*way[way.index(step) :], step]))
+    return " after ".join(map(str, [*path[path.index(step) :], step]))
 
 
 def steps_before(orders: Orders, count: int) -> Sequence[int]:

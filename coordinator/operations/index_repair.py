@@ -53,7 +53,7 @@ class IndexRepair:
         self._suspects: set[str] = set()
         """The transactions to check. There are no more than have been unfinished, or changed by hand."""
         self._wake = asyncio.Event()
-        timers.on_doubt = self.suspect
+        timers.on_inconsistent = self.suspect
 
     def suspect(self, gid: str) -> None:
         """Check a transaction soon."""

@@ -10,7 +10,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.removals import remove
 from coordinator.storage import records
-from coordinator.storage.children import Parents, parent_of
+from coordinator.storage.journals import Parents, parent_of
 from coordinator.storage.kv import KV, KVUnavailable
 from coordinator.storage.queries import Page
 from coordinator.storage.records import Stored
@@ -27,26 +27,26 @@ class Purge(NamedTuple):
     next_cursor: str
 
 
-async def purge(tools: Dependencies, page: Page, *, is_dry_run: bool) -> Purge:
+async def purge(deps: Dependencies, page: Page, *, is_dry_run: bool) -> Purge:
     """Remove the transactions of a page, which must be finished. Raises KVUnavailable, UnknownVersion."""
     removable: list[Stored] = []
     kept: list[str] = []
-    parents = Parents(tools.kv)
+    parents = Parents(deps.kv)
     for found in {each.gid: each for each in page.transactions}.values():
-        stored = await _read(tools.kv, found)
+        stored = await _read(deps.kv, found)
         if stored is not None and not stored.indexes:
             continue  # it was removed before
-        if stored is None or await _is_needed(tools.kv, stored.transaction, parents):
+        if stored is None or await _is_needed(deps.kv, stored.transaction, parents):
             kept.append(found.gid)
         else:
             removable.append(stored)
     left = set()
     if not is_dry_run:
         try:
-            if await remove(tools, removable) < len(removable):
+            if await remove(deps, removable) < len(removable):
                 for stored in removable:
-                    now = await _read(tools.kv, stored.transaction)
-                    if now is None or now.indexes:
+                    current = await _read(deps.kv, stored.transaction)
+                    if current is None or current.indexes:
                         left.add(stored.transaction.gid)
         except KVUnavailable as error:  # it takes several writes
             raise KVUnavailable(str(error), may_be_applied=True) from error

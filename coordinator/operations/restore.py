@@ -23,7 +23,7 @@ from typing import Final
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, records, workflows
 from coordinator.storage.format_record import Restore
-from coordinator.storage.kv import KV, Write, prefix_end, together
+from coordinator.storage.kv import KV, Write, combined, prefix_end
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Effects, Result, Status, Transaction
 from quorumlog._protocol import holds
 
@@ -73,7 +73,7 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
         if _may_have_unknown_work(transaction):
             transaction.effects = Effects.UNEXPECTED
         if has_lost_calls or transaction.effects:
-            await kv.write(together([condition, stored.update()]))
+            await kv.write(combined([condition, stored.update()]))
     except (encoding.UnknownVersion, Unreadable):
         logger.warning("transaction %s cannot be read: if it is rolled back, check its later steps", gid)
 
@@ -81,7 +81,7 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
 async def _hold(kv: KV, key: str, status: Status, condition: Write) -> None:
     if item := await kv.get(key):
         held = holds.impose(workflows.run(item.value), is_aborting=status is Status.ABORTING)
-        await kv.write(together([condition, Write({key: item.revision}, {key: workflows.encode_run(held)})]))
+        await kv.write(combined([condition, Write({key: item.revision}, {key: workflows.encode_run(held)})]))
 
 
 def _record_possible_calls(transaction: Transaction) -> bool:

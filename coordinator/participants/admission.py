@@ -35,9 +35,12 @@ from coordinator.participants.concurrency_limit import INITIAL_LIMIT, Concurrenc
 from coordinator.participants.connections import calls_max
 from coordinator.participants.protocol import Answer
 from coordinator.participants.reports import Participant
-from coordinator.participants.routes import address_and_route, address_of
-from coordinator.participants.throttle import Throttle
+from coordinator.participants.target import address_and_route, address_of
 from coordinator.transaction import Result
+
+THROTTLE_INTERVAL_S: Final = 0.01
+LOOP_LAG_S_MAX: Final = 0.0003
+"""If one iteration of the event loop takes longer than this, the loop counts as saturated."""
 
 CONCURRENT_CALLS_MAX: Final = 64
 """The most calls in flight to one address. A single route gets at most half of them."""
@@ -52,6 +55,47 @@ QUEUES_SERVED_MAX: Final = 16
 
 _VALID_RESPONSES: Final = (Result.DONE, Result.REFUSED, Result.ONGOING)
 _FAILURES: Final = (Result.TIMEOUT, Result.UNREACHABLE, Result.BAD_ANSWER)
+
+
+class Throttle:
+    """Grants a number of permits per interval, adjusted by additive increase and multiplicative decrease:
+    one more while the event loop keeps up, half as many when it lags, and never fewer than one.
+
+    When a participant recovers, hundreds of transactions may be in its wait queue. If each resumed as soon as
+    the participant had a slot for it, they would take the CPU away from all other transactions.
+    """
+
+    def __init__(self, now: Callable[[], float], on_refill: Callable[[], None]) -> None:
+        """`on_refill` is called at the start of an interval if a permit was requested in the previous one."""
+        self._now = now
+        self._on_refill = on_refill
+        self._limit = self._left = 1
+        self._has_demand = False
+        self._is_running = False
+
+    def take(self) -> bool:
+        """Take a permit. Return False if this interval has none left."""
+        self._has_demand = True
+        if not self._is_running:
+            self._is_running = True
+            self._limit = self._left = 1
+            self._schedule_refill()
+        self._left -= 1
+        return self._left >= 0
+
+    def _schedule_refill(self) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_later(THROTTLE_INTERVAL_S, lambda: loop.call_soon(self._refill, self._now()))
+
+    def _refill(self, scheduled_s: float) -> None:
+        self._is_running = self._has_demand
+        if not self._has_demand:
+            return
+        keeps_up = self._now() - scheduled_s <= LOOP_LAG_S_MAX
+        self._limit = self._left = self._limit + 1 if keeps_up else max(1, self._limit // 2)
+        self._has_demand = False
+        self._schedule_refill()
+        self._on_refill()
 
 
 class _Address:
@@ -198,7 +242,7 @@ class Admission:
                 self._queued_at[gid] = {route: None}
                 route.queue[gid] = None
                 return None
-            if not (route.queue or route.open_for_s()) and self._has_room(route):
+            if not (route.queue or route.open_for_s()) and self._has_capacity(route):
                 return self._take(route)
         elif len(queued_at) == 1 and gid in route.reserved:
             del self._queued_at[gid]
@@ -224,11 +268,11 @@ class Admission:
             self._route(name)
         for name, address in self._addresses.items():
             executors = 1 + callers[name]
-            has_more_room, address.limit.executors = executors < address.limit.executors, executors
+            has_more_capacity, address.limit.executors = executors < address.limit.executors, executors
             has_closed = address.breaker.receive_report(failing.get(name))
             for route in address.routes.values():
                 route.limit.executors = executors
-                if route.breaker.receive_report(failing.get(route.name)) or has_closed or has_more_room:
+                if route.breaker.receive_report(failing.get(route.name)) or has_closed or has_more_capacity:
                     self._serve(route)
 
     def clear_queues(self) -> list[str]:
@@ -296,7 +340,7 @@ class Admission:
         if slot := route.reserved.pop(gid, None):
             return slot
         others = route.queue and len(route.queue) - (gid in route.queue)
-        if others or route.open_for_s() or not self._has_room(route):
+        if others or route.open_for_s() or not self._has_capacity(route):
             return None
         return self._take(route)
 
@@ -310,8 +354,12 @@ class Admission:
         if slot := route.reserved.pop(gid, None):
             slot.release()
 
-    def _has_room(self, route: _Route) -> bool:
-        return route.limit.has_room() and route.address.limit.has_room() and not self._is_at_bulkhead(route)
+    def _has_capacity(self, route: _Route) -> bool:
+        return (
+            route.limit.has_capacity()
+            and route.address.limit.has_capacity()
+            and not self._is_at_bulkhead(route)
+        )
 
     def _is_at_bulkhead(self, route: _Route) -> bool:
         """Return whether another call would take a slot that must stay free for other routes or addresses."""
@@ -326,8 +374,8 @@ class Admission:
                 if route.timer is None:
                     route.timer = asyncio.get_running_loop().call_later(open_s, self._serve_half_open, route)
                 return
-            if not self._has_room(route):
-                if self._is_at_bulkhead(route) or not route.address.limit.has_room():
+            if not self._has_capacity(route):
+                if self._is_at_bulkhead(route) or not route.address.limit.has_capacity():
                     self._starved[route] = None
                 return
             if route.credits:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ssl
 import time
-from collections.abc import Callable
-from typing import Final
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeAlias
 
 from coordinator.clocks.timeouts import Timeout, Timeouts
 from coordinator.participants import grpc_protocol
@@ -16,20 +17,26 @@ from coordinator.participants.protocol import (
     Answer,
     Meaning,
     Request,
+    classify,
     compose,
     is_json_rpc,
-    judge,
     may_be_either,
+    parse_retry_after,
     reason,
     redirect,
 )
-from coordinator.participants.retry_after import parse_retry_after
-from coordinator.participants.services import Find, Services, find_none
-from coordinator.participants.target import Address, Target, parse_url
+from coordinator.participants.target import Address, Target, listed_instances, parse_url
 from coordinator.transaction import Result
 from quorumlog._protocol.answers import UNCLEAR_ADVICE
 from quorumlog._protocol.redaction import redact, secrets_of
 from quorumlog._protocol.signing import Keys
+
+ROTATIONS_MAX: Final = 4096
+"""Submitters choose the names. With this many services, all rotations start over."""
+
+Find: TypeAlias = Callable[[str], Awaitable[Sequence[str]]]
+"""Returns the addresses (HOST:PORT) of the instances of a service, or grpcs://HOST:PORT for those that have
+registered with TLS. Raises OSError."""
 
 ANSWER_BYTES_MAX: Final = 1 << 20
 """A longer answer is not read, and so is unclear. That of our own barrier is far shorter."""
@@ -40,6 +47,37 @@ INSTANCE_CONNECT_S: Final = 1.0
 """The connect timeout for an instance of a registered service, if there is another instance to try."""
 REDIRECTS_MAX: Final = 3
 """More than this may be a redirect loop."""
+
+
+async def find_none(name: str) -> Sequence[str]:
+    """A registry without services."""
+    return ()
+
+
+class Services:
+    """Balances calls over the instances of each service, round-robin."""
+
+    def __init__(self, find: Find) -> None:
+        self._find = find
+        self._last: dict[str, str] = {}
+        """For each service, the instance that was tried first in the previous call."""
+
+    async def round_robin(self, name: str) -> list[str]:
+        """Return the addresses of all instances, starting with the next one in the rotation. Raises
+        NoConnection if there are none."""
+        try:
+            addresses = sorted(listed_instances(name) or await self._find(name))
+        except OSError as error:
+            raise NoConnection(f"the service {name} is not found: {error}") from error
+        if not addresses:
+            self._last.pop(name, None)
+            where = " in the coordinator's own store (no other registry is queried)" if "://" in name else ""
+            raise NoConnection(f"no instance of the service {name} is registered{where}")
+        start = bisect_right(addresses, self._last.get(name, "")) % len(addresses)
+        if len(self._last) >= ROTATIONS_MAX:
+            self._last.clear()
+        self._last[name] = addresses[start]
+        return addresses[start:] + addresses[:start]
 
 
 class Participants:
@@ -113,7 +151,7 @@ class Participants:
     ) -> Meaning:
         """Send the request to an instance of a registered service, and return the answer."""
         assert target.service is not None
-        addresses = await self._services.in_turn(target.service)
+        addresses = await self._services.round_robin(target.service)
         failure = ""
         for address in addresses:
             has_next = address != addresses[-1]
@@ -149,10 +187,10 @@ class Participants:
             if b"location" not in reply.headers:
                 break
             location = reply.headers[b"location"].decode("latin-1")
-            there = redirect(request, target, reply.status, location)
-            if there is None:
+            destination = redirect(request, target, reply.status, location)
+            if destination is None:
                 break
-            target = there
+            target = destination
         return _meaning(request, reply)
 
     async def _exchange_over_grpc(
@@ -173,22 +211,22 @@ class Participants:
 
 
 def _meaning(request: Request, reply: Reply) -> Meaning:
-    status, body, flaw = reply.status, None, ""
+    status, body, problem = reply.status, None, ""
     if 300 <= status < 400:
         # Without its query, which may be a secret.
         location = reply.headers.get(b"location", b"nowhere").decode("latin-1").partition("?")[0]
-        flaw = f"a redirect to {location}, which is not followed"
+        problem = f"a redirect to {location}, which is not followed"
     elif reply.body is None:
-        flaw = f"an answer of more than {ANSWER_BYTES_MAX >> 20} MiB, which was not read"
+        problem = f"an answer of more than {ANSWER_BYTES_MAX >> 20} MiB, which was not read"
     elif reply.body and reply.headers.get(b"content-encoding", b"identity").lower() != b"identity":
-        flaw = "a compressed answer, though none was asked for"
+        problem = "a compressed answer, though none was asked for"
     else:
         body = reply.body.decode(errors="replace")
     is_rpc = is_json_rpc(request.protocol, request.url)
-    result, kept = judge(status, body, is_json_rpc=is_rpc), ""
+    result, kept = classify(status, body, is_json_rpc=is_rpc), ""
     is_unclear = result is Result.BAD_ANSWER and may_be_either(status, body, is_json_rpc=is_rpc)
     if body is None:
-        detail = f"HTTP {status}: {flaw}"
+        detail = f"HTTP {status}: {problem}"
     elif result is not Result.DONE:
         detail = f"HTTP {status}: {UNCLEAR_ADVICE}: {body}" if is_unclear else reason(status, body)
     elif len(reply.body or b"") > RESULT_BYTES_MAX:

@@ -49,7 +49,7 @@ class ConcurrencyLimit:
         """This executor's share of the limit; at least one."""
         return self.value // self.executors or 1
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         if self._stale and self.in_flight >= (self._maximum // self.executors or 1):
             return False
         return self.in_flight - self._stale < self.share

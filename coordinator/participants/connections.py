@@ -193,7 +193,7 @@ class Connections:
                 del self._idle[origin]
         self._sweep = self.loop.call_later(IDLE_CONNECTION_S / 2, self._close_idle) if self._idle else None
 
-    def _make_room(self) -> None:
+    def _evict_idle(self) -> None:
         """Close idle connections if there are too many together with those in use."""
         excess = self._in_use + sum(map(len, self._idle.values())) - self._connections_max
         for kept in self._idle.values():
@@ -203,7 +203,7 @@ class Connections:
 
     async def _dial(self, origin: Origin, addresses: Sequence[Address]) -> _Connection:
         self._check_open()
-        self._make_room()
+        self._evict_idle()
         if origin.is_tls and self._tls is None:
             self._tls = ssl.create_default_context()
             self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from coordinator.errors import BadRequest
 from coordinator.participants.channels import Status
-from coordinator.participants.protocol import RESULTS, Meaning, Request
-from coordinator.participants.retry_after import RETRY_AFTER_S_MAX
+from coordinator.participants.protocol import RESULTS, RETRY_AFTER_S_MAX, Meaning, Request
 from coordinator.pb.dtm_pb2 import WorkflowData
-from coordinator.transaction import Result
+from coordinator.transaction import Result, Transaction
 from quorumlog._protocol import fingerprints, payload_digests
 from quorumlog._protocol.answers import NEVER_CAME
-from quorumlog._protocol.grpc_calls import Metadata, describe, to_metadata, verdict
+from quorumlog._protocol.grpc_calls import Metadata, describe, method_of, to_metadata, verdict
 from quorumlog._protocol.payloads import as_bytes
 from quorumlog._protocol.signing import Keys
 
@@ -54,3 +54,15 @@ def meaning(status: Status) -> Meaning:
     result = RESULTS.get(verdict(code, details)) or _FAILURES.get(code, Result.BAD_ANSWER)
     retry_after_s = min(float(pushback) / 1000, RETRY_AFTER_S_MAX) if pushback.isdecimal() else 0.0
     return Meaning(result, None, describe(code, details), "", retry_after_s)
+
+
+def check_metadata(transaction: Transaction) -> None:
+    """Raise BadRequest if a transaction has a gRPC method, but its id or headers are not valid metadata."""
+    if not any(map(method_of, transaction.urls())):
+        return
+    # The call that resumes a DTM workflow has the workflow's name as its `op`.
+    ops = "".join(op for branch in transaction.branches[:1] for op in branch.urls)
+    try:
+        to_metadata("", {"gid": transaction.gid, "op": ops}, transaction.options.branch_headers, b"", ())
+    except ValueError as error:
+        raise BadRequest(str(error)) from None

@@ -13,6 +13,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs, parse_qsl, quote, urljoin
@@ -44,6 +45,9 @@ RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": 
 _USUAL_ANSWERS: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
 """The most common response bodies. They mean success without being searched."""
 _JSON_RPC_CODES: Final = {-32901: "FAILURE", -32902: "ONGOING"}
+
+RETRY_AFTER_S_MAX: Final = 3600.0
+"""A longer `Retry-After` may be a mistake, and is capped at this."""
 
 
 @dataclass(slots=True)  # `frozen` would make construction three times as slow
@@ -165,14 +169,14 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
     return head.encode() + body
 
 
-def _header_lines(given: Mapping[str, str]) -> str:
+def _header_lines(headers: Mapping[str, str]) -> str:
     """Return the headers that the initiator has given, and defaults for the others. Raises ValueError."""
-    if not given:
+    if not headers:
         return _DEFAULT_LINES
-    check_headers(given)
-    missing = _DEFAULT_HEADERS.keys() - {name.lower() for name in given}
+    check_headers(headers)
+    missing = _DEFAULT_HEADERS.keys() - {name.lower() for name in headers}
     lines = [_DEFAULT_HEADERS[name] for name in missing]
-    return "".join(lines + [f"{name}: {value}\r\n" for name, value in given.items()])
+    return "".join(lines + [f"{name}: {value}\r\n" for name, value in headers.items()])
 
 
 def redirect(request: Request, target: Target, status: int, location: str) -> Target | None:
@@ -185,16 +189,20 @@ def redirect(request: Request, target: Target, status: int, location: str) -> Ta
     if status not in (301, 302, 307, 308) or not location:
         return None
     try:
-        there = parse_url(urljoin(target.url, location))
+        destination = parse_url(urljoin(target.url, location))
     except ValueError:
         return None
-    if (there.scheme, there.host, there.port) != (target.scheme, target.host, target.port):
+    if (destination.scheme, destination.host, destination.port) != (target.scheme, target.host, target.port):
         return None
-    is_respelt = _path(there).replace("/", "") == _path(target).replace("/", "")
+    is_respelt = _path(destination).replace("/", "") == _path(target).replace("/", "")
     keeps_method = status in (307, 308) or not request.is_post()
     if not keeps_method or not (is_respelt or status == 308):
         return None
-    return there if there.query or not target.query else parse_url(f"{there.url}?{target.query}")
+    return (
+        destination
+        if destination.query or not target.query
+        else parse_url(f"{destination.url}?{target.query}")
+    )
 
 
 def _path(target: Target) -> str:
@@ -247,7 +255,7 @@ def _unescaped(escapes: re.Match[str]) -> str:
     return text if text.isprintable() and not text.isascii() else escapes[0]
 
 
-def judge(status: int, body: str | None, *, is_json_rpc: bool = False) -> Result:
+def classify(status: int, body: str | None, *, is_json_rpc: bool = False) -> Result:
     """Return the meaning of an answer. `body` is None if it could not be read."""
     return RESULTS.get(_verdict(status, body, is_json_rpc), Result.BAD_ANSWER)
 
@@ -278,8 +286,8 @@ def _judge_json_rpc(body: str) -> str:
     for code, meaning in _JSON_RPC_CODES.items():
         if error.get("code") == code:
             return meaning
-    said = result_in(str(error.get("message")))  # DTM itself decides by the keyword in the message
-    return said if said in ("FAILURE", "ONGOING") else ""
+    keyword = result_in(str(error.get("message")))  # DTM itself decides by the keyword in the message
+    return keyword if keyword in ("FAILURE", "ONGOING") else ""
 
 
 def _parse_json(text: str) -> Any:
@@ -288,3 +296,23 @@ def _parse_json(text: str) -> Any:
         return json.loads(text.removeprefix("\ufeff"))
     except RecursionError:
         raise ValueError("JSON that is nested too deeply") from None
+
+
+def parse_retry_after(text: str, date: str) -> float:
+    """Return the seconds to wait; 0 if `text` is empty or invalid. `date` is the header `Date` of the same
+    response, by which a time counts, since the server's clock may differ from ours."""
+    if re.fullmatch("[0-9]+", text):
+        return min(float(text), RETRY_AFTER_S_MAX)
+    until = _parse_date(text)
+    if until is None:
+        return 0.0
+    answered = _parse_date(date) or datetime.now(UTC)
+    return min(max((until - answered).total_seconds(), 0.0), RETRY_AFTER_S_MAX)
+
+
+def _parse_date(text: str) -> datetime | None:
+    """Parse an HTTP date; return None if it is invalid."""
+    try:
+        return datetime.strptime(text, "%a, %d %b %Y %H:%M:%S GMT").replace(tzinfo=UTC)
+    except ValueError:
+        return None

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, Final
 
-from coordinator.participants.routes import address_and_route
+from coordinator.participants.target import address_and_route
 
 PARTICIPANTS_MAX: Final = 100
 """The most participants in one report. Those with problems come first."""
@@ -86,7 +86,7 @@ class Reports:
         """Return the reports of all executors except this one."""
         return [entries for number, entries in self._reports.items() if number != executor]
 
-    def together(self) -> tuple[Participant, ...]:
+    def combined(self) -> tuple[Participant, ...]:
         """Return the state of each participant, merged over all executors."""
         found: dict[str, Participant] = {}
         for entries in self._reports.values():

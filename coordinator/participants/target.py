@@ -1,4 +1,12 @@
-"""Parses and normalizes the URLs of participants, so that another spelling of a host cannot bypass a rule."""
+"""Parses and normalizes the URLs of participants, so that another spelling of a host cannot bypass a rule.
+
+Maps a URL to the two scopes that have their own circuit breaker and concurrency limit.
+
+address   scheme, host and port: http://pay:80
+route     the address plus the path, with ids replaced by a star: http://pay:80/orders/*/take
+
+The route of a gRPC call is its method: grpc://pay:50051/bank.Bank/Pay
+"""
 
 from __future__ import annotations
 
@@ -7,7 +15,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple, TypeAlias
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, urlsplit
 
 from quorumlog._protocol import grpc_calls
 
@@ -35,6 +43,9 @@ NOT_A_URL: Final = (
     " TARGET/SERVICE/METHOD, where TARGET is [grpcs://]HOST:PORT, dns:///HOST:PORT, direct:///HOST:PORT,...,"
     " etcd://HOSTS/KEY, etcd:///HOSTS?key=KEY or discovery:///NAME"
 )
+
+_ID: Final = re.compile(r"(?<=/)([0-9]+|(?=[^/]*[0-9][^/]*[0-9])[^/]{8,})(?=/|$)")
+"""A path segment that looks like an id: a number, or at least eight characters with two digits or more."""
 
 
 class Origin(NamedTuple):
@@ -179,3 +190,25 @@ def parse_address(host: str) -> Address | None:
 def plain(address: Address) -> Address:
     """Return the IPv4 address for an IPv6 address like ::ffff:192.0.2.1; return any other unchanged."""
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+
+def address_of(url: str) -> str:
+    """Return the address of `url`, as it appears in `Participant.address`."""
+    return address_and_route(url)[0]
+
+
+def route_of(url: str) -> str:
+    """Return the route of `url`, as it appears in `Participant.address`."""
+    return address_and_route(url)[1]
+
+
+@lru_cache(maxsize=4096)
+def address_and_route(url: str) -> tuple[str, str]:
+    """Return the address and the route of `url`. Both are empty if the URL is invalid."""
+    try:
+        target = parse_url(url)
+    except ValueError:  # the call itself will report the error
+        return "", ""
+    if target.is_grpc:  # the name of a method has no ids
+        return target.server, target.url
+    return target.server, target.server + _ID.sub("*", urlsplit(target.url).path)

@@ -18,12 +18,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, schema
-from coordinator.storage.consistency import is_serializable
 from coordinator.storage.kv import KV, Change, Item, Receiver, Write
 
 logger = logging.getLogger(__name__)
@@ -34,6 +35,8 @@ LOGGED_MAX: Final = 20
 """Of those, only the first are logged, each once."""
 KEY_CHARS_MAX: Final = 2_000
 """A longer key is none of the coordinator's, and is not worth the memory."""
+
+_IS_SERIALIZABLE: Final = ContextVar("is_serializable", default=False)
 
 
 class _Damage(NamedTuple):
@@ -68,7 +71,7 @@ class CheckedKV:
         item = await self._kv.get(key)
         if item is None or not (problem := schema.problem(key, item.value)):
             return item
-        return await self._instead(item, problem, is_needed=True)
+        return await self._substitute(item, problem, is_needed=True)
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         found: list[Item] = []
@@ -79,8 +82,8 @@ class CheckedKV:
             for item in items:
                 if not (problem := schema.problem(item.key, item.value)):
                     found.append(item)
-                elif stand_in := await self._instead(item, problem, is_needed=bool(gid)):
-                    found.append(stand_in)
+                elif fallback := await self._substitute(item, problem, is_needed=bool(gid)):
+                    found.append(fallback)
             if not limit or len(items) < wanted or len(found) == limit:
                 return found
             start, end = (start, items[-1].key) if backwards else (items[-1].key + "\0", end)
@@ -110,10 +113,10 @@ class CheckedKV:
                 checked.append(change)
                 continue
             if kind := schema.kind_of(key):
-                checked.append(Change(key, kind.stand_in if problem else None, revision))
+                checked.append(Change(key, kind.fallback if problem else None, revision))
         return checked
 
-    async def _instead(self, item: Item, problem: str, *, is_needed: bool) -> Item | None:
+    async def _substitute(self, item: Item, problem: str, *, is_needed: bool) -> Item | None:
         """Return what to read instead of a damaged record. Raises Unreadable, UnknownVersion."""
         if item.key.startswith(keys.GROUP) and (gid := keys.gid_in(item.key)):
             state = await self._kv.get(keys.state_key(gid))
@@ -123,7 +126,7 @@ class CheckedKV:
         kind = schema.kind_of(item.key)
         if kind is not None and kind.is_essential and is_needed:
             raise Unreadable(item.key, problem, item.revision)
-        return None if kind is None or kind.stand_in is None else item._replace(value=kind.stand_in)
+        return None if kind is None or kind.fallback is None else item._replace(value=kind.fallback)
 
     def remember(self, key: str, problem: str, revision: int) -> None:
         """Note that a record is damaged."""
@@ -160,3 +163,20 @@ def incomplete(kv: KV, gid: str, revision: int) -> Unreadable:
     if isinstance(kv, CheckedKV):
         kv.remember(keys.state_key(gid), schema.INCOMPLETE, revision)
     return Unreadable(keys.state_key(gid), schema.INCOMPLETE, revision)
+
+
+@contextmanager
+def serializable_reads() -> Iterator[None]:
+    """Within the block, `CheckedKV.catch_up` returns at once in this task. Write nothing in it.
+
+    It then needs no majority. The choice is a context variable, so that it covers every read of the request.
+    """
+    token = _IS_SERIALIZABLE.set(True)
+    try:
+        yield
+    finally:
+        _IS_SERIALIZABLE.reset(token)
+
+
+def is_serializable() -> bool:
+    return _IS_SERIALIZABLE.get()

@@ -25,7 +25,7 @@ from typing import Any, Final
 
 import orjson
 
-from coordinator.clocks.steady_clock import Reading
+from coordinator.clocks.clock import Reading
 from coordinator.migrations import records as old_records
 from coordinator.storage.kv import Item
 from coordinator.storage.packing import MAGIC
@@ -51,7 +51,7 @@ VERSION: Final = 8
 V_PLAIN: Final = 1
 """A state that holds all its calls."""
 V_CALL_LOG: Final = 2
-"""The state of a long transaction, whose calls are stored as a log (`coordinator.storage.call_log`)."""
+"""The state of a long transaction, whose calls are stored as a log (`coordinator.storage.records`)."""
 V_NEW_CALLS: Final = 3
 """An unfinished transaction with XA, `then`, or calls with a check-back, a redirect or a conflict. It may
 have a call log."""

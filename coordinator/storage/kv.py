@@ -56,7 +56,7 @@ class Write:
         return len(self.puts) + len(self.deletes) + len(self.deleted_ranges)
 
 
-def together(writes: Iterable[Write]) -> Write:
+def combined(writes: Iterable[Write]) -> Write:
     """Combine writes that concern different keys."""
     conditions: dict[str, int] = {}
     puts: dict[str, bytes] = {}

@@ -26,7 +26,7 @@ from typing import Any, Final, cast
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, packing, records, tombstones
 from coordinator.storage.checked_kv import CheckedKV
-from coordinator.storage.kv import KV, Item, KVUnavailable, Write, prefix_end, together
+from coordinator.storage.kv import KV, Item, KVUnavailable, Write, combined, prefix_end
 
 RECORDS_MAX: Final = 1_000
 RECORDS_BYTES_MAX: Final = 1 << 20
@@ -133,7 +133,7 @@ class PackedKV(CheckedKV):
                 continue
             if conditions is None or conditions == failed:  # otherwise another id has changed a bucket
                 return None
-            if revision := await self._kv.write(together([write, Write(conditions)])):
+            if revision := await self._kv.write(combined([write, Write(conditions)])):
                 return revision
 
     async def _conditions_for_unused(self, gids: Iterable[str]) -> dict[str, int] | None:

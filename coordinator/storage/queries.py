@@ -19,9 +19,8 @@ from coordinator.errors import Unreadable
 from coordinator.models import MODELS
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records
-from coordinator.storage.index_cursors import IntersectionCursor, RangeReader, UnionCursor
+from coordinator.storage.index_cursors import UNFINISHED_INDEXES, IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
-from coordinator.storage.unfinished import INDEXES
 from coordinator.storage.workflows import RunState, call_of
 from coordinator.transaction import ShownStatus, Status, Transaction
 
@@ -84,14 +83,14 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     """Return the matching transactions, as this node has them. Those that cannot be read are left out,
     unless the query names them.
 
-    `unfinished` has the indexes in `coordinator.storage.unfinished`. If the query has a `state`, it must have
-    only the workflows in that state.
+    `unfinished` has the indexes in `coordinator.storage.index_cursors`. If the query has a `state`, it must
+    have only the workflows in that state.
     """
 
     def source(indexes: Sequence[str]) -> RangeReader:
         if keys.ATTENTION in indexes:
             return attention
-        return unfinished if {*indexes} <= {*INDEXES} else kv
+        return unfinished if {*indexes} <= {*UNFINISHED_INDEXES} else kv
 
     until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
@@ -164,7 +163,7 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
     elif query.status is not None:
         yield (keys.status_prefix(query.status),)
     if query.state or (query.stuck_s and query.status is None):
-        yield INDEXES
+        yield UNFINISHED_INDEXES
 
 
 def _everything(*, has_models: bool) -> Sequence[str]:

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Any, Final
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from coordinator.migrations.records import has_model_entry
-from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.checked_kv import incomplete
 from coordinator.storage.encoding import (
     V_CALL_LOG,
@@ -25,6 +25,7 @@ from coordinator.storage.encoding import (
     attempt_from,
     branch_fields,
     branch_from,
+    calls_fields,
     decode,
     decode_state,
     encode,
@@ -56,8 +57,16 @@ from coordinator.transaction import (
     TWO_PHASE,
     Attempt,
     Branch,
+    CallKey,
     Transaction,
 )
+
+LOG_SLACK_CALLS: Final = 100
+"""Extra calls that a log may hold before it is compacted, so that short logs are not compacted all the
+time."""
+
+Calls: TypeAlias = Mapping[str, Any]
+"""The stored form of calls by name; None for a call that was withdrawn."""
 
 ATTEMPTS_IN_STATE: Final = 8
 """This many entries of the timeline are stored in `state`. Most transactions need no further keys for it."""
@@ -72,6 +81,46 @@ _OPS: Final = {"saga": {"action", "compensate"}, "msg": {"action"}, "workflow": 
 }
 """The operations that every step of a model has."""
 _number: Final = attrgetter("number")
+
+
+class CallLog(NamedTuple):
+    """The calls of a long transaction, as a log of their changes.
+
+    A short transaction has all its calls in `state`, which each write replaces. With a thousand steps, that
+    cost would be quadratic. So each write of a long transaction appends an entry with only the calls that
+    have changed. When the log holds twice as many calls as the transaction, it is compacted: the next entry
+    has all calls, and replaces the earlier ones.
+    """
+
+    last: int = 0
+    """The number of the latest entry."""
+    length: int = 0
+    """The number of calls in all entries."""
+    calls: Calls = MappingProxyType({})
+    """The result of replaying all entries, perhaps without settled calls (`Transaction.settle`)."""
+
+    def add(self, calls: Calls, transaction: Transaction) -> tuple[CallLog, Calls, bool]:
+        """Return the log after the next entry, that entry, and whether it replaces all earlier ones. `calls`
+        are the unsettled calls of the transaction."""
+        entry = {name: call for name, call in calls.items() if self.calls.get(name) != call}
+        for name in self.calls.keys() - calls.keys():
+            if CallKey(*name.rsplit("/", 1)) not in transaction.calls:
+                entry[name] = None
+        length = self.length + len(entry)
+        replaces = length > 2 * len(transaction.calls) + LOG_SLACK_CALLS
+        if replaces:
+            entry, length = calls_fields(transaction.calls.items()), len(transaction.calls)
+        return CallLog(self.last + 1, length, calls), entry, replaces
+
+
+def replay_log(last: int, entries: Iterable[Calls]) -> CallLog:
+    """Return the log with these entries."""
+    calls: dict[str, Any] = {}
+    length = 0
+    for entry in entries:
+        calls |= entry
+        length += len(entry)
+    return CallLog(last, length, {name: call for name, call in calls.items() if call is not None})
 
 
 @dataclass(slots=True)
@@ -268,7 +317,7 @@ def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: 
     log = head = None
     if has_log(state):
         entries = (decode(item.value) for item in parts if item.key.startswith(group(gid) + "call/"))
-        log = replay(state["calls"], entries)
+        log = replay_log(state["calls"], entries)
         (head,) = (decode(item.value) for item in parts if item.key == head_key(gid))
         state |= {**head, "calls": log.calls}
     prefix, result_prefix = group(gid) + "branch/", group(gid) + "result/"

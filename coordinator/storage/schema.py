@@ -223,7 +223,7 @@ class Kind(NamedTuple):
     """A regular expression for what follows `keys.PREFIX`, in which NAME is an escaped name."""
     shape: Shape | None
     """None if the value is not JSON, but any text."""
-    stand_in: bytes | None = None
+    fallback: bytes | None = None
     """A harmless value that is read instead of a damaged one. Without it, a damaged record is left out."""
     is_essential: bool = False
     """Whether its transaction, schedule or topic cannot go on without its true value."""
@@ -241,8 +241,8 @@ def _is_packed(value: bytes, name: str = "") -> bool:
     return not name or name in records
 
 
-def _essential(key: str, shape: Shape | None, stand_in: bytes | None = None) -> Kind:
-    return Kind(key, shape, stand_in, is_essential=True)
+def _essential(key: str, shape: Shape | None, fallback: bytes | None = None) -> Kind:
+    return Kind(key, shape, fallback, is_essential=True)
 
 
 _POSITION: Final = r"\d{13}/NAME"

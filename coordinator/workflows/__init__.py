@@ -18,21 +18,3 @@
 
 The state machine itself is in `quorumlog._protocol`. design/workflows.md has the design.
 """
-
-from coordinator.workflows.requests import Start, Worker, Workflows
-from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Taken, Whereabouts
-from quorumlog._protocol.machine import Append, Restart
-
-__all__ = [
-    "Append",
-    "Appended",
-    "Busy",
-    "Claimed",
-    "Ended",
-    "Restart",
-    "Start",
-    "Taken",
-    "Whereabouts",
-    "Worker",
-    "Workflows",
-]

@@ -10,13 +10,12 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
 from coordinator.errors import Conflict, NotFound
-from coordinator.operators import Operator
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import CallKey, Transaction
+from coordinator.transaction import CallKey, Operator, Transaction
+from coordinator.workflows.history import Records, State, build_history, open_steps
 from coordinator.workflows.requests import Workflows
-from coordinator.workflows.story import Records, State, open_steps, tell
-from coordinator.workflows.workflow import NotRunning, Workflow
+from coordinator.workflows.store import NotRunning, Workflow
 from quorumlog._protocol import holds, machine
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Decision
@@ -68,13 +67,13 @@ class Actions:
     async def _awaited(self) -> list[tuple[str, str]]:
         """Return the kinds and names of the events and messages that the workflow waits for."""
         with TRANSLATING_ERRORS:
-            records = Records(entries=await journals.read_all(self._flows.tools.kv, self._gid))
-        steps = open_steps(tell(records, {}, 0, has_ended=False).steps)
+            records = Records(entries=await journals.read_all(self._flows.deps.kv, self._gid))
+        steps = open_steps(build_history(records, {}, 0, has_ended=False).steps)
         return [(step.type, step.name) for step in steps if step.type in ("event", "message")]
 
     async def complete(self, step: CallKey, result: str) -> list[str]:
         """Have a failing step or compensation end with a result. The step may also be given by its name."""
-        kv, name = self._flows.tools.kv, ""
+        kv, name = self._flows.deps.kv, ""
 
         async def decide(workflow: Workflow) -> Decision:
             nonlocal name
@@ -112,11 +111,11 @@ class Actions:
         run = workflow.run
         is_halted = not run.process and (run.is_stopped or bool(run.tried))
         states = (State.RETRYING, State.RUNNING) if is_halted else (State.RETRYING,)
-        records = Records(entries=journal, failures=await failures.read(self._flows.tools.kv, self._gid))
+        records = Records(entries=journal, failures=await failures.read(self._flows.deps.kv, self._gid))
         op = "compensate" if run.is_aborting or run.rewinds_to else "action"
         found = {
             step.key.branch_id: step.name
-            for step in tell(records, {}, 0, has_ended=False).steps
+            for step in build_history(records, {}, 0, has_ended=False).steps
             if step.state in states and step.key.op == op and step.type != "order"
         }
         for entry in Rewind(journal, run.rewinds_to).to_undo() if is_halted and run.rewinds_to else ():

@@ -27,33 +27,33 @@ class DtmRequests:
 
     def __init__(
         self,
-        tools: Dependencies,
+        deps: Dependencies,
         *,
         write: Callable[[Write], Awaitable[int | None]],
         existing: Callable[[str], Awaitable[Stored]],
     ) -> None:
         """`write` carries out a write, and `existing` returns the current state of a transaction."""
-        self._tools = tools
+        self._deps = deps
         self._write = write
         self._existing = existing
 
     async def progress(self, transaction: Transaction) -> tuple[str, Sequence[Step]]:
         """Return the result of a workflow, and its steps."""
-        kv, gid = self._tools.kv, transaction.gid
+        kv, gid = self._deps.kv, transaction.gid
         stored = await self._existing(gid)
         return await workflows.result(kv, stored), await workflows.steps(kv, gid)
 
     async def note(self, gid: str, key: CallKey, outcome: Outcome, scope: Scope = UNBOUND) -> None:
         """Store how a step has ended, unless that is known. Raises Conflict."""
-        place = workflows.outcome_key(gid, key)
+        outcome_key = workflows.outcome_key(gid, key)
         while True:
             stored = await self._workflow(gid, scope)
             _check_prepared(stored.transaction)
             state = {keys.state_key(gid): stored.revision}
-            puts = await workflows.outcome_puts(self._tools.kv, gid, key, outcome)
-            if await self._write(Write({**state, place: 0}, puts)) is not None:
+            puts = await workflows.outcome_puts(self._deps.kv, gid, key, outcome)
+            if await self._write(Write({**state, outcome_key: 0}, puts)) is not None:
                 return
-            for step in await workflows.steps(self._tools.kv, gid):
+            for step in await workflows.steps(self._deps.kv, gid):
                 if step.key == key:
                     if (step.outcome.status, step.outcome.data) == (outcome.status, outcome.data):
                         return
@@ -68,14 +68,14 @@ class DtmRequests:
                 return
             _check_prepared(transaction)
             transaction.status = status
-            transaction.updated_unix_ms = self._tools.unix_ms()
-            self._tools.finish(transaction)
+            transaction.updated_unix_ms = self._deps.unix_ms()
+            self._deps.finish(transaction)
             if status is Status.SUCCEED:
                 transaction.results[encoding.WORKFLOW] = text
             else:
                 transaction.rollback_reason = text
             if await self._write(stored.update()) is not None:
-                self._tools.counts.end(transaction)
+                self._deps.metrics.end(transaction)
                 return
 
     async def _workflow(self, gid: str, scope: Scope) -> Stored:

@@ -12,8 +12,8 @@ from coordinator.storage import encoding, failures, hidden, journals, keys, reco
 from coordinator.storage.kv import KV
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
+from coordinator.workflows.history import History, Records, build_history
 from coordinator.workflows.requests import Workflows
-from coordinator.workflows.story import Records, Story, tell
 from quorumlog._protocol.payloads import as_text
 from quorumlog._protocol.redaction import MASK
 from quorumlog._protocol.rewinds import without_void
@@ -24,7 +24,7 @@ class Inspection(NamedTuple):
     """A workflow with its history. Values are as they are stored, and "" if there are none."""
 
     transaction: Transaction
-    story: Story
+    history: History
     function: str
     is_hidden: bool
     """Whether its service hides its values."""
@@ -43,7 +43,7 @@ async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:
 
 
 async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
-    kv, gid = flows.tools.kv, transaction.gid
+    kv, gid = flows.deps.kv, transaction.gid
     call = workflows.call_of(transaction)
     state = await kv.get(workflows.run_key(call.service, gid)) if call else None
     run, now = workflows.run(state.value) if state else Run(""), flows.now()
@@ -61,7 +61,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
     )
     return Inspection(
         transaction,
-        tell(found, deadlines, now.unix_ms, has_ended=transaction.status.is_final),
+        build_history(found, deadlines, now.unix_ms, has_ended=transaction.status.is_final),
         function=call.function if call else next(iter(transaction.tags), ""),
         is_hidden=await is_hidden(flows, transaction),
         arguments=latest_arguments or (call.arguments if call else _data_for_dtm(transaction)),
@@ -75,7 +75,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
 async def peek(flows: Workflows, gid: str) -> Transaction | None:
     """Return a transaction without catching up; None if there is none, or it is damaged."""
     with suppress(Unreadable), TRANSLATING_ERRORS:
-        stored = await records.read(flows.tools.kv, gid)
+        stored = await records.read(flows.deps.kv, gid)
         return stored.transaction if stored else None
     return None
 
@@ -84,9 +84,9 @@ async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
     """Return whether the service of a workflow hides its values."""
     with TRANSLATING_ERRORS:
         if call := workflows.call_of(transaction):
-            return await hidden.is_hidden(flows.tools.kv, call.service, call.function)
+            return await hidden.is_hidden(flows.deps.kv, call.service, call.function)
         is_tombstone = transaction.model == "workflow" and not transaction.tags  # it has lost its function
-        return is_tombstone and await hidden.is_hidden(flows.tools.kv, transaction.service, None)
+        return is_tombstone and await hidden.is_hidden(flows.deps.kv, transaction.service, None)
 
 
 def without_values(workflow: Transaction) -> Transaction:
@@ -94,7 +94,7 @@ def without_values(workflow: Transaction) -> Transaction:
     return replace(workflow, custom_data="", rollback_reason=workflow.rollback_reason and MASK)
 
 
-async def as_shown(flows: Workflows, transaction: Transaction) -> Transaction:
+async def for_operators(flows: Workflows, transaction: Transaction) -> Transaction:
     """Return a transaction as operators may see it."""
     return without_values(transaction) if await is_hidden(flows, transaction) else transaction
 

@@ -32,14 +32,14 @@ class Quotas:
 
     def __init__(
         self,
-        tools: Dependencies,
+        deps: Dependencies,
         index: Index,
         *,
         scheduled: Callable[[], Collection[str]],
         write: Callable[[Write], Awaitable[int | None]],
     ) -> None:
         """`scheduled` returns the services that have schedules."""
-        self._tools = tools
+        self._deps = deps
         self._index = index
         self._scheduled = scheduled
         self._write = write
@@ -62,7 +62,7 @@ class Quotas:
             return
         self.check_service(service)
         # Dead workers must not count: they keep their workflows until a new worker takes them over.
-        now_s = self._tools.clock.monotonic_s()
+        now_s = self._deps.clock.monotonic_s()
         if sum(not each.is_overdue(now_s) for each in heartbeats.values()) >= WORKERS_MAX:
             raise TooMany(f"{service} has reached its limit of {WORKERS_MAX} workers")
 
@@ -79,7 +79,7 @@ class Quotas:
     async def sweep(self, *, is_full: bool = False) -> None:
         """Delete idle queues, and the leases of services whose workers are all gone, unless that was done
         recently. `is_full` says that a worker was refused, which may be the only one that is left."""
-        now_s = self._tools.clock.monotonic_s()
+        now_s = self._deps.clock.monotonic_s()
         if now_s < self._sweep_at_s:
             return
         self._sweep_at_s = now_s + SWEEP_INTERVAL_S
@@ -90,9 +90,9 @@ class Quotas:
     def _unused(self, name: str, service: Service, is_full: bool) -> Iterator[tuple[str, int]]:
         """Yield the keys of a service that hold no information, with their revisions."""
         for function, queue in service.queues.items():
-            if function not in service.limited and not recent_starts(queue, self._tools.clock):
+            if function not in service.limited and not recent_starts(queue, self._deps.clock):
                 yield workflows.queue_key(name, function), service.queue_revisions[function]
-        leases, now_s = service.heartbeats, self._tools.clock.monotonic_s()
+        leases, now_s = service.heartbeats, self._deps.clock.monotonic_s()
         if all(leases[each].is_overdue(now_s) if is_full else not service.is_alive(each) for each in leases):
             for worker in leases:
                 if worker not in service.by_worker:

@@ -37,7 +37,7 @@ class Ended(NamedTuple):
 class Busy(NamedTuple):
     """Another worker owns the workflow, or it is queued or halted."""
 
-    trouble: str = ""
+    reason: str = ""
     """If this worker must not resume it: why."""
     needs_attention: bool = False
 
@@ -48,7 +48,7 @@ class Taken(NamedTuple):
     arguments: str
 
 
-class News(NamedTuple):
+class Hints(NamedTuple):
     """Hints for a worker. It learns the truth by asking about each workflow."""
 
     free: list[str]
@@ -59,7 +59,7 @@ class News(NamedTuple):
     """Its own that have new entries, or that it has lost."""
 
 
-class Whereabouts(NamedTuple):
+class Location(NamedTuple):
     """Where a workflow runs."""
 
     service: str

@@ -15,7 +15,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import CoordinatorError, Unreadable
 from coordinator.execution import bulk
 from coordinator.storage import workflows
-from coordinator.storage.kv import Write, together
+from coordinator.storage.kv import Write, combined
 from coordinator.storage.workflows import Queue
 from coordinator.workflows.index import Index, free_slots, recent_starts
 from quorumlog._protocol import machine
@@ -37,37 +37,37 @@ class _Claim:
 
 
 @dataclass
-class _Line:
+class _Waiters:
     """The claims that wait for a write of one queue. Their requests take turns at writing for all."""
 
     claims: list[_Claim] = field(default_factory=list)
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    writer: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Slots:
     def __init__(
-        self, tools: Dependencies, index: Index, write: Callable[[Write], Awaitable[int | None]]
+        self, deps: Dependencies, index: Index, write: Callable[[Write], Awaitable[int | None]]
     ) -> None:
-        self._tools = tools
+        self._deps = deps
         self._index = index
         self._write = write
-        self._lines: WeakValueDictionary[str, _Line] = WeakValueDictionary()
+        self._waiters: WeakValueDictionary[str, _Waiters] = WeakValueDictionary()
 
     async def take(self, service: str, gid: str, run: Run, write: Write) -> int | None:
         """Carry out the write that claims a workflow, and take a slot with it. `run` has its limits.
 
         Returns the revision, or None if the claim must be decided again. Raises NoSlot, CoordinatorError.
         """
-        line = self._lines.setdefault(workflows.queue_key(service, run.queue), _Line())
+        waiters = self._waiters.setdefault(workflows.queue_key(service, run.queue), _Waiters())
         claim = _Claim(gid, run, write)
-        line.claims.append(claim)
+        waiters.claims.append(claim)
         try:
-            async with line.turn:
+            async with waiters.writer:
                 while not claim.is_done:
                     await asyncio.sleep(0)  # the other claims of the same batch join
-                    await self._write_next(service, line.claims)
+                    await self._write_next(service, waiters.claims)
         finally:
-            line.claims.remove(claim)
+            waiters.claims.remove(claim)
         if isinstance(claim.outcome, Exception):
             raise claim.outcome
         return claim.outcome
@@ -76,8 +76,8 @@ class Slots:
         """Settle as many claims as fit into a write."""
         waiting = [claim for claim in claims if not claim.is_done]
         group = waiting[: len(next(bulk.groups(claim.write for claim in waiting)))]
-        key, clock = workflows.queue_key(service, group[0].run.queue), self._tools.clock
-        item = await self._tools.kv.get(key)
+        key, clock = workflows.queue_key(service, group[0].run.queue), self._deps.clock
+        item = await self._deps.kv.get(key)
         queue = await self._in_use(service, Queue() if item is None else workflows.queue(item.value))
         admitted: dict[str, _Claim] = {}
         for claim in group:
@@ -92,7 +92,7 @@ class Slots:
         update = Write({key: item.revision if item else 0}, {key: queue.encode()})
         outcome: int | Exception | None
         try:
-            outcome = await self._write(together([update, *(claim.write for claim in admitted.values())]))
+            outcome = await self._write(combined([update, *(claim.write for claim in admitted.values())]))
         except CoordinatorError as error:
             outcome = error
         for claim in admitted.values():
@@ -100,7 +100,7 @@ class Slots:
 
     async def _in_use(self, service: str, queue: Queue) -> Queue:
         """Return a queue without what no longer counts against its limits."""
-        known, clock = self._index.service(service), self._tools.clock
+        known, clock = self._index.service(service), self._deps.clock
         # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
         running = [gid for gid in queue.running if known.has_slot(gid) or await self._has_slot(service, gid)]
         return Queue(tuple(running), recent_starts(queue, clock), (clock.now(), clock.steady.now()))
@@ -108,7 +108,7 @@ class Slots:
     async def _has_slot(self, service: str, gid: str) -> bool:
         """Return whether a workflow has its slot according to the store. One that cannot be read has none."""
         try:
-            found = await self._tools.kv.get(workflows.run_key(service, gid))
+            found = await self._deps.kv.get(workflows.run_key(service, gid))
         except Unreadable:
             return False
         return found is not None and machine.has_slot(workflows.run(found.value))

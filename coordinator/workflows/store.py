@@ -3,27 +3,113 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from coordinator.dependencies import Dependencies
-from coordinator.errors import CoordinatorError
+from coordinator.errors import Conflict, CoordinatorError, NotFound
 from coordinator.migrations.journals import conversion
 from coordinator.models.workflow import NEVER
-from coordinator.operators import Operator
-from coordinator.storage import encoding, workflows
-from coordinator.storage.kv import Write, together
+from coordinator.storage import encoding, failures, journals, keys, records, workflows
+from coordinator.storage.journals import parent_of
+from coordinator.storage.kv import KV, Item, Write, combined
 from coordinator.storage.records import Stored
 from coordinator.store_errors import TRANSLATING_ERRORS
-from coordinator.transaction import Status, Transaction
+from coordinator.transaction import Operator, Status, Transaction
+from coordinator.workflows.index import Index
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.slots import Slots
-from coordinator.workflows.workflow import NotRunning, Workflow
-from quorumlog._protocol.machine import Decision
+from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import ChildEnd, Decision
 from quorumlog._protocol.state import Run
 
 NOTHING: Final = Write()
+
+ENDS_BYTES_MAX: Final = 400_000
+"""About how much one write appends. The owner learns of the other ends by itself."""
+
+
+class NotRunning(NotFound):
+    """The service has no unfinished workflow with this id."""
+
+
+class Workflow:
+    """An unfinished workflow as it was read, with the revisions of all keys that were read for a decision."""
+
+    def __init__(self, kv: KV, service: str, gid: str, item: Item, run: Run) -> None:
+        self._kv = kv
+        self.service = service
+        self.gid = gid
+        self.run = run
+        self.revision = item.revision
+        """That of `run`."""
+        self.puts: dict[str, bytes] = {}
+        """Further keys to write with the decision."""
+        self.deletes: list[str] = []
+        self.limits: Run | None = None
+        """If the decision takes a slot: the state before it, with the limits that apply."""
+        self.action = ""
+        """If an operator has asked for the decision: what the timeline calls it."""
+        self._item = item
+        self._conditions = {item.key: item.revision}
+        self._stored: Stored | None = None
+
+    async def get(self, key: str) -> Item | None:
+        """Read a key on which the decision depends."""
+        item = await self._kv.get(key)
+        self._conditions[key] = item.revision if item else 0
+        return item
+
+    async def stored(self) -> Stored:
+        """Read the workflow's transaction, which most decisions do not need. Raises NotRunning."""
+        if self._stored is None:
+            stored = await records.read(self._kv, self.gid)
+            if stored is None or stored.transaction.status.is_final:
+                raise NotRunning(f"workflow {self.gid} has ended")
+            self._stored, self._conditions[keys.state_key(self.gid)] = stored, stored.revision
+        return self._stored
+
+    async def journal(self) -> list[Entry]:
+        """Read the entries that `run` counts. Raises Conflict if this node no longer has them."""
+        first, length = self.run.first, self.run.length
+        entries, _ = await journals.read(self._kv, self.gid, first, first + length, sys.maxsize)
+        if len(entries) < length:
+            raise Conflict("its journal has just been replaced. Try again")
+        return [*map(Entry.from_json, entries)]
+
+    def write_for(self, decision: Decision) -> Write:
+        """Return the write of the state and the entries. It has no operations if nothing has changed."""
+        run, puts, deletes = decision.run, dict(self.puts), [*self.deletes]
+        locks, dropped = run.locks, []
+        if decision.status is not None and decision.status.is_final:
+            deletes.append(self._item.key)
+            locks = ()
+            if run.parent:
+                puts[journals.parent_key(self.gid)] = run.parent.encode()
+        elif run != self.run:
+            puts[self._item.key] = workflows.encode_run(run)
+        if decision.entries:
+            first = run.first + run.length - len(decision.entries)
+            puts[journals.chunk_key(self.gid, first)] = encoding.encode(
+                [*map(Entry.to_json, decision.entries)]
+            )
+        if locks != self.run.locks:  # it asks for all at once, and releases all at once
+            puts |= {workflows.ticket_key(self.service, key, self.gid): b"" for key in locks}
+            deletes += (workflows.ticket_key(self.service, key, self.gid) for key in self.run.locks)
+        if run.generation != self.run.generation:
+            puts[journals.arguments_key(self.gid)] = decision.text.encode()
+            dropped = [failures.key_range(self.gid)]
+            if run.first != self.run.first:
+                dropped.append(
+                    (journals.chunk_key(self.gid, self.run.first), journals.chunk_key(self.gid, run.first))
+                )
+        elif decision.is_rewound:  # the steps that run again have not failed yet
+            dropped = [failures.key_range(self.gid)]
+            puts = {key: value for key, value in puts.items() if not key.startswith(dropped[0][0])}
+        has_tickets = bool(locks) and locks != self.run.locks  # their revision is the fencing token
+        return Write(self._conditions, puts, deletes, dropped, needs_own_revision=has_tickets)
 
 
 class Applied(NamedTuple):
@@ -56,54 +142,54 @@ class WorkflowStore:
 
     def __init__(
         self,
-        tools: Dependencies,
+        deps: Dependencies,
         write: Callable[[Write], Awaitable[int | None]],
         refusal: Callable[[], CoordinatorError | None],
         quotas: Quotas,
         slots: Slots,
     ) -> None:
         """`write` carries out a write. `refusal` says why there may be no new transactions."""
-        self._tools = tools
+        self._deps = deps
         self._write = write
         self._refusal = refusal
         self._quotas = quotas
         self._slots = slots
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def create(
-        self, transaction: Transaction, service: str, run: Run, also: Write = NOTHING
+        self, transaction: Transaction, service: str, run: Run, extra: Write = NOTHING
     ) -> int | None:
         """Store a new workflow together with another write, and return the revision.
 
-        Returns None if the id is or was in use, or if a condition of `also` does not hold.
+        Returns None if the id is or was in use, or if a condition of `extra` does not hold.
         """
         if refusal := self._refusal():
             raise refusal
         self._quotas.check_workflow(service, run.queue)
-        tools = self._tools
+        deps = self._deps
         transaction.status, transaction.has_journal = Status.SUBMITTED, True
         run = run._replace(has_journal=True)
-        transaction.began, transaction.due = tools.clock.now(), NEVER
-        transaction.created_unix_ms = transaction.updated_unix_ms = tools.unix_ms()
+        transaction.began, transaction.due = deps.clock.now(), NEVER
+        transaction.created_unix_ms = transaction.updated_unix_ms = deps.unix_ms()
         owner = Write(puts={workflows.run_key(service, transaction.gid): workflows.encode_run(run)})
-        revision = await self._write(together([Stored(transaction).update(), owner, also]))
+        revision = await self._write(combined([Stored(transaction).update(), owner, extra]))
         if revision is not None:
-            tools.counts.begun[transaction.model] += 1
+            deps.metrics.begun[transaction.model] += 1
         return revision
 
     async def catch_up(self) -> None:
         with TRANSLATING_ERRORS:
-            await self._tools.kv.catch_up()
+            await self._deps.kv.catch_up()
 
     async def read(self, service: str, gid: str) -> Workflow:
         """Read a workflow from this node's copy of the store, which may be behind. One without a journal
         gets one first. Raises NotRunning."""
-        kv = self._tools.kv
+        kv = self._deps.kv
         while item := await kv.get(workflows.run_key(service, gid)):
             workflow = Workflow(kv, service, gid, item, workflows.run(item.value))
             if workflow.run.has_journal:
                 return workflow
-            if await self._write(conversion(await workflow.stored(), item, self._tools.unix_ms())) is None:
+            if await self._write(conversion(await workflow.stored(), item, self._deps.unix_ms())) is None:
                 await self.catch_up()
         raise NotRunning(f"transaction {gid} is not an unfinished workflow of {service}")
 
@@ -123,7 +209,7 @@ class WorkflowStore:
 
         The same write records the action of an `operator`. A dry run writes nothing.
         """
-        async with self._turns.setdefault(gid, asyncio.Lock()):
+        async with self._locks.setdefault(gid, asyncio.Lock()):
             return await self._apply(service, gid, decide, operator)
 
     async def _apply(
@@ -149,9 +235,9 @@ class WorkflowStore:
                             return Applied(workflow, decision, 0)
                     elif revision := await self._store(workflow, write):
                         if changed is not None and changed.status.is_final:
-                            self._tools.counts.end(changed)
+                            self._deps.metrics.end(changed)
                         return Applied(workflow, decision, revision)
-                await self._tools.kv.catch_up()
+                await self._deps.kv.catch_up()
                 is_current = True
 
     def _store(self, workflow: Workflow, write: Write) -> Awaitable[int | None]:
@@ -170,8 +256,37 @@ class WorkflowStore:
         stored = await workflow.stored()
         transaction = stored.transaction
         update_transaction(transaction, decision)
-        transaction.updated_unix_ms = self._tools.unix_ms()
+        transaction.updated_unix_ms = self._deps.unix_ms()
         if transaction.status.is_final:
-            self._tools.finish(transaction)
-        recorded = [operator.record(workflow.action, transaction, self._tools.node)] if operator else []
-        return together([workflow.write_for(decision), stored.update(recorded)]), transaction
+            self._deps.finish(transaction)
+        recorded = [operator.record(workflow.action, transaction, self._deps.node)] if operator else []
+        return combined([workflow.write_for(decision), stored.update(recorded)]), transaction
+
+
+async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
+    """Return the ends that steps of a workflow wait for. They are final, so no write depends on them."""
+    ends: list[ChildEnd] = []
+    size = 0
+    for gid, step in parent.run.awaited.items():
+        stored = await records.read(kv, gid) if step and not index.find(gid) else None
+        if stored is None or not stored.transaction.status.is_final:
+            continue
+        child = stored.transaction
+        if child.service != parent.service and await parent_of(kv, gid) != parent.gid:
+            continue  # its result is not for this service to see
+        has_succeeded = child.status is Status.SUCCEED
+        text = await workflows.result(kv, stored) if has_succeeded else child.outcome().reported_reason
+        size += len(text) + 200
+        if child.model != "workflow" or (has_succeeded and not text) or (ends and size > ENDS_BYTES_MAX):
+            continue
+        ends.append(
+            ChildEnd.of(
+                child.finished_unix_ms,
+                gid,
+                child.status,
+                text,
+                is_stopped=child.is_stopped,
+                may_be_committed=child.may_be_committed,
+            )
+        )
+    return ends

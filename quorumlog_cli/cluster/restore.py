@@ -19,8 +19,7 @@ from kvstore.storage.errors import StateError
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_server.backup.restore import ClockUnusable, default_bump, restore
-from quorumlog_server.backup.space import space_warnings
+from quorumlog_server.backup.restore import ClockUnusable, default_bump, restore, space_warnings
 from quorumlog_server.ids import member_id
 from raft import InitialMember, StorageError
 

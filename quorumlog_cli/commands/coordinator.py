@@ -62,7 +62,7 @@ def add_arguments(subparsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Run a coordinator, and return the exit status."""
-    from coordinator.storage.etcd import MirrorLost  # imported late: --help does not need the coordinator
+    from coordinator.storage.etcd.mirror import MirrorLost
     from quorumlog_server.standalone import process
 
     queue_standard_error(LineFormatter())

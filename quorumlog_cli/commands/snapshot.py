@@ -592,7 +592,7 @@ def _same_members_advice(config: NewMember) -> str:
 
 def _warn_of_space(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> None:
     from kvstore.tasks.space import SpaceLimits
-    from quorumlog_server.backup.space import space_warnings
+    from quorumlog_server.backup.restore import space_warnings
 
     limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
     with Progress() as progress:

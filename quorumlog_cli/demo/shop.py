@@ -11,7 +11,7 @@ import sqlite3
 from typing import Final, Literal, NamedTuple
 
 from coordinator.coordinator import Coordinator
-from coordinator.participants import Answer, Request
+from coordinator.participants.protocol import Answer, Request
 from coordinator.testing import cluster
 from coordinator.transaction import Result
 from quorumlog.barrier import Barrier, create_table

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from quorumlog_cli.doctor.facts import Observation
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.metrics import samples
-from quorumlog_server.monitoring.aside import ASIDE_METRIC, STEPS_METRIC, Cause
+from quorumlog_server.monitoring.unready import ASIDE_METRIC, STEPS_METRIC, Cause
 
 _MAKE_ROOM = (
     "Remove other files from its disk, or enlarge it. Or free space with `quorumlog compact`. It then "

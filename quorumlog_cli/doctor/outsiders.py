@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.metrics import samples
-from quorumlog_server.monitoring.outsiders import OUTSIDER, OUTSIDER_LABELS
+from quorumlog_server.monitoring.metrics import OUTSIDER, OUTSIDER_LABELS
 from raft import OutsiderKind
 
 _CHOOSE: Final = (

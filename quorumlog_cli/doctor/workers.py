@@ -11,7 +11,7 @@ from coordinator.storage.workflows import RunState
 from quorumlog_cli.doctor.facts import Facts, Unserved
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.metrics import samples
-from quorumlog_server.monitoring.workflows import FUNCTION_WORKERS, UNFINISHED
+from quorumlog_server.monitoring.transactions import FUNCTION_WORKERS, UNFINISHED
 
 SERVICES_MAX: Final = 10
 FUNCTIONS_MAX: Final = 5

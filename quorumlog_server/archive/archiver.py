@@ -119,7 +119,7 @@ class Archiver:
                 try:
                     await self._poll()
                 except _OtherCluster as other:
-                    self._meet(other)
+                    self._handle_other_cluster(other)
             except OSError as error:
                 needs_recovery = True
                 self._may_delete.set()
@@ -128,7 +128,7 @@ class Archiver:
                 self._report(str(error))
             await asyncio.sleep(RETRY_S)
 
-    def _meet(self, other: _OtherCluster) -> None:
+    def _handle_other_cluster(self, other: _OtherCluster) -> None:
         """Begin an archive for a restored cluster. Refuse any other: at the start with ArchiveRefused, and
         later by waiting, since members that have lost their disks may be restored soon."""
         origin = other.origin
@@ -194,7 +194,7 @@ class Archiver:
         try:
             response = await self._fetch(after)
         except _LogCompacted:
-            response, after = await self._ask(None), None
+            response, after = await self._request_log(None), None
         if response.record.index < (self._writer.index or 0):
             raise _OtherCluster("the cluster's log ends before the archive does", response.origin)
         return response, response.record.index if after is None else after
@@ -216,13 +216,15 @@ class Archiver:
         """
         was_quick, self._was_quick = self._was_quick, False
         if not was_quick:
-            await self._ask(None)
+            await self._request_log(None)
         began_s, timeout_s = time.monotonic(), max(TRANSFER_S, self._client._timeout_s)
-        response = await (self._ask(after) if was_quick else self._ask(after, timeout_s, timeout_s / 2))
+        response = await (
+            self._request_log(after) if was_quick else self._request_log(after, timeout_s, timeout_s / 2)
+        )
         self._was_quick = time.monotonic() - began_s < HEDGE_S
         return response
 
-    async def _ask(
+    async def _request_log(
         self, after: int | None, timeout_s: float | None = None, hedge_s: float = HEDGE_S
     ) -> ArchiveLogResponse:
         """Ask one member after the other. Raises _LogCompacted, _OtherCluster, ArchiveRefused,

@@ -27,8 +27,14 @@ from typing import Final
 from kvstore.snapshots.backup import SnapshotSummary
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_server.backup.report import Survivor
-from quorumlog_server.backup.restore import LOST_AND_FOUND, NEW_NAMES, build, give_to_owner, move_in
-from quorumlog_server.backup.space import space_warnings
+from quorumlog_server.backup.restore import (
+    LOST_AND_FOUND,
+    NEW_NAMES,
+    build,
+    give_to_owner,
+    move_in,
+    space_warnings,
+)
 from quorumlog_server.backup.stopped_member import Stopped
 from quorumlog_server.files.interrupted import IDENTITY, KEPT_PREFIX, NEW
 from quorumlog_server.ids import NO_TOKEN, member_id

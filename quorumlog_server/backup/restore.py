@@ -17,6 +17,7 @@ amount by which the revision is raised is part of that state, so all members nee
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Mapping
@@ -24,10 +25,13 @@ from contextlib import suppress
 from typing import BinaryIO, Final
 
 from kvstore.snapshots.backup import SnapshotReader, SnapshotSummary
-from kvstore.snapshots.formats import is_from_etcd
+from kvstore.snapshots.formats import is_from_etcd, open_reader
 from kvstore.snapshots.progress import OnProgress, no_progress
 from kvstore.snapshots.restore import Base, restore_state
+from kvstore.storage.usage import Footprint
+from kvstore.tasks.space import SpaceLimits
 from quorumlog_server.backup.report import Survivor, backup_recovery, safe_bump, time_text
+from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.etcd_data import has_etcd_data
 from quorumlog_server.files.restored_note import RESTORED_NAME, write_note
 from quorumlog_server.files.scratch import scratch_directory
@@ -42,6 +46,9 @@ LOST_AND_FOUND: Final = "lost+found"
 """File systems have this directory at their root."""
 LOCK: Final = "LOCK"
 """An empty member leaves this file if it was refused, or has waited in vain."""
+
+STATE_BYTES_PER_FILE_BYTE_MAX: Final = 4
+"""A snapshot of etcd has a key and its value once. A state has the value twice, and the key three times."""
 
 
 def check_is_new(data_dir: str) -> None:
@@ -203,3 +210,62 @@ def build(
     finally:
         directory.close()
     return summary
+
+
+def space_warnings(
+    file: BinaryIO,
+    data_dir: str,
+    limits: SpaceLimits,
+    *,
+    copies: int = 1,
+    skip_hash_check: bool = False,
+    on_progress: OnProgress = no_progress,
+) -> list[str]:
+    """Return what may be too small for restoring `file` into `data_dir`, which need not exist yet.
+
+    `copies`: how many members are restored to that disk. Unless there is plenty of space, this reads the
+    whole file, and rewinds it. Raises SnapshotUnusable, OSError.
+
+    It refuses nothing: tables are compressed, and so are some file systems. A restore that runs out of space
+    fails, and leaves nothing behind.
+    """
+    size_bytes = os.fstat(file.fileno()).st_size
+    disk_bytes = free_bytes(_nearest_existing(data_dir))
+    fitting_bytes = (disk_bytes - limits.reserve_bytes) / copies
+    quota_bytes = limits.quota_bytes or math.inf
+    if STATE_BYTES_PER_FILE_BYTE_MAX * size_bytes < min(fitting_bytes, quota_bytes):
+        return []
+    with open_reader(file, size_bytes, skip_hash_check=skip_hash_check, on_progress=on_progress) as reader:
+        reader.header.check_state_format()
+        footprint = Footprint(reader.header.restored_format)
+        for records in reader.chunks():
+            on_progress("measuring", reader.fraction_read)
+            for record, value in records:
+                footprint.add(record, value)
+    file.seek(0)
+    needed_bytes = footprint.file_bytes + footprint.table_bytes
+    needs = f"the restored state needs up to {_megabytes(needed_bytes)}"
+    if footprint.file_bytes:
+        needs += f", and at least {_megabytes(footprint.file_bytes)}"
+    warnings = []
+    if needed_bytes > fitting_bytes:
+        each = f" for each of {copies} members" if copies > 1 else ""
+        disk = f"The disk has {_megabytes(disk_bytes)} free"
+        if limits.reserve_bytes:
+            disk += f", of which {_megabytes(limits.reserve_bytes)} must stay free for writes to be accepted"
+        warnings.append(f"{needs}{each}. {disk}")
+    if needed_bytes >= quota_bytes:
+        quota = _megabytes(limits.quota_bytes)
+        warnings.append(f"{needs}. Writes are refused from {quota} on: raise --quota-backend-bytes")
+    return warnings
+
+
+def _nearest_existing(path: str) -> str:
+    path = os.path.abspath(path)
+    while not os.path.exists(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def _megabytes(size_bytes: int) -> str:
+    return f"{size_bytes / 1e6:,.1f} MB"

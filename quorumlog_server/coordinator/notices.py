@@ -29,7 +29,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from coordinator.attention.alerts import Notice, Recipient, Undelivered
-from coordinator.participants.retry_after import parse_retry_after
+from coordinator.participants.protocol import parse_retry_after
 from ngrpc.tls.credentials import channel_credentials
 from quorumlog._protocol import webhooks
 from quorumlog._protocol.hints import tx_command

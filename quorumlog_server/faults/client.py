@@ -130,14 +130,14 @@ def describe_links(links: Iterable[Mapping[str, Any]]) -> str:
         peer = peer_name(link["peer"])
         for kind in _kinds(link):
             kinds.setdefault(kind, {}).setdefault(peer, set()).add(link["direction"])
-    said = []
+    parts = []
     for kind, peers in sorted(kinds.items()):
         for suffix, directions in (("", {"out", "in"}), ("-to", {"out"}), ("-from", {"in"})):
             names = sorted(peer for peer, found in peers.items() if found == directions)
             if names:
                 name, _, amount = kind.partition("=")
-                said.append(f"{name}{suffix}={amount}{':' if amount else ''}{','.join(names)}")
-    return ";".join(said) or "none"
+                parts.append(f"{name}{suffix}={amount}{':' if amount else ''}{','.join(names)}")
+    return ";".join(parts) or "none"
 
 
 def _kinds(link: Mapping[str, Any]) -> Iterator[str]:

@@ -272,7 +272,7 @@ class FaultSocket:
         self._clients[task] = writer
         try:
             if len(self._clients) > CLIENTS_MAX:
-                _say(writer, failure(f"{CLIENTS_MAX} connections are open already"))
+                _send(writer, failure(f"{CLIENTS_MAX} connections are open already"))
             elif self._server is not None:  # None: it was accepted while the socket was being closed
                 await self._answer_lines(reader, writer)
         except ConnectionError:
@@ -289,13 +289,13 @@ class FaultSocket:
                 line = await reader.readline()
             except ValueError:
                 # The start of the next request cannot be found any more.
-                _say(writer, failure(f"a request of more than {LINE_BYTES_MAX} bytes"))
+                _send(writer, failure(f"a request of more than {LINE_BYTES_MAX} bytes"))
                 return
             if not line or self._server is None:
                 return
-            _say(writer, await self._control.answer(line))
+            _send(writer, await self._control.answer(line))
             await writer.drain()
 
 
-def _say(writer: asyncio.StreamWriter, answer: Mapping[str, Any]) -> None:
+def _send(writer: asyncio.StreamWriter, answer: Mapping[str, Any]) -> None:
     writer.write(json.dumps(answer, separators=(",", ":")).encode() + b"\n")

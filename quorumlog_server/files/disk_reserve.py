@@ -39,8 +39,8 @@ class DiskReserve:
 
     def open(self) -> None:
         """Free the space that a start needs."""
-        if self._is_held and free_bytes(self._data_dir) < self._reserve_bytes // 2:
-            self._give_back()
+        if self._has_ballast and free_bytes(self._data_dir) < self._reserve_bytes // 2:
+            self._remove_ballast()
 
     def free_bytes(self) -> int:
         """Return the free space, not counting the reserve's file."""
@@ -51,19 +51,19 @@ class DiskReserve:
         """The free space that a start may need."""
         return self._file_bytes
 
-    def has_room_for_start(self) -> bool:
+    def has_space_for_start(self) -> bool:
         return self.free_bytes() >= self.start_bytes
 
-    def has_more(self) -> bool:
+    def has_spare_space(self) -> bool:
         """Return whether clearly more than the reserve is free, so that writes can go on."""
         return self.spare_bytes() >= 0
 
     def was_short(self) -> bool:
         """Return whether the disk is nearly full now, or was measured below the reserve within `RECENT_S`."""
-        return not self.has_more() or time.monotonic() - self._short_s < RECENT_S
+        return not self.has_spare_space() or time.monotonic() - self._short_s < RECENT_S
 
     def spare_bytes(self) -> int:
-        """Return how much may be written before `has_more` becomes false; negative if it is false."""
+        """Return how much may be written before `has_spare_space` becomes false; negative if it is false."""
         return self.free_bytes() - self._reserve_bytes * 5 // 4
 
     def adjust(self) -> None:
@@ -71,19 +71,23 @@ class DiskReserve:
         free = free_bytes(self._data_dir)
         if free < self._reserve_bytes:
             self._short_s = time.monotonic()
-        if self._is_held and free < self._reserve_bytes // 4:
-            self._give_back()
+        if self._has_ballast and free < self._reserve_bytes // 4:
+            self._remove_ballast()
         else:
             self.replenish()
 
     def replenish(self) -> None:
         """Create the file if it is missing, and there is room for it."""
         reserve = self._reserve_bytes
-        if not self._is_held and reserve and free_bytes(self._data_dir) >= reserve // 2 + self._file_bytes:
-            self._hold()
+        if (
+            not self._has_ballast
+            and reserve
+            and free_bytes(self._data_dir) >= reserve // 2 + self._file_bytes
+        ):
+            self._create_ballast()
 
     @property
-    def _is_held(self) -> bool:
+    def _has_ballast(self) -> bool:
         return os.path.exists(self._path)
 
     def _free_elsewhere(self) -> list[int]:
@@ -91,7 +95,7 @@ class DiskReserve:
         paths = [os.path.join(self._data_dir, name) for name in _SEPARATE]
         return [free_bytes(path) for path in paths if os.stat(path).st_dev != device]
 
-    def _hold(self) -> None:
+    def _create_ballast(self) -> None:
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             _allocate(descriptor, self._file_bytes)
@@ -101,7 +105,7 @@ class DiskReserve:
         finally:
             os.close(descriptor)
 
-    def _give_back(self) -> None:
+    def _remove_ballast(self) -> None:
         logger.info("removing %s: its space is needed", self._path)
         os.unlink(self._path)
 

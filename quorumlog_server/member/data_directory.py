@@ -18,8 +18,7 @@ from quorumlog_server.files import second_cluster, set_aside
 from quorumlog_server.files.interrupted import IDENTITY, interruption
 from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.ids import NO_TOKEN, member_id
-from quorumlog_server.member.join import create_directory, is_obsolete, open_as_founder
-from quorumlog_server.member.waiting import Waiting
+from quorumlog_server.member.join import Waiting, create_directory, is_obsolete, open_as_founder
 from quorumlog_server.settings.addresses import urls_of_members
 from quorumlog_server.settings.flags import ServeConfig
 from raft import DataDirectory, StorageError, WrongIdentity, bootstrap

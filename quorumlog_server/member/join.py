@@ -18,7 +18,7 @@ import asyncio
 import logging
 import math
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -30,8 +30,8 @@ from quorumlog_server.files.restored_note import forget_base, read_base, write_b
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.ids import cluster_id
 from quorumlog_server.member.certificates import transport_options
-from quorumlog_server.member.waiting import Waiting
 from quorumlog_server.migrations import has_member, mark
+from quorumlog_server.service_manager import notify
 from quorumlog_server.settings.flags import ServeConfig
 from raft import (
     NO_NODE,
@@ -54,6 +54,32 @@ _NO_MAJORITY: Final = (
     ". An existing cluster admits nobody without a majority. If it has lost its majority for good, "
     "see `quorumlog manual backup`"
 )
+
+RETRY_INTERVAL_S: Final = 0.5
+LOG_INTERVAL_S: Final = 10.0
+"""The same reason for waiting is logged again after this time."""
+
+
+class Waiting:
+    """One wait, which is over once `ended` is set."""
+
+    def __init__(self, ended: asyncio.Event, on_wait: Callable[[str], None]) -> None:
+        """`on_wait` gets each reason, to tell probes."""
+        self.ended = ended
+        self._on_wait = on_wait
+        self._logged = ""
+        self._logged_s = 0.0
+
+    async def pause(self, reason: str, level: int = logging.INFO) -> None:
+        """Report `reason`, unless it is empty, and return when the next attempt is due."""
+        now_s = asyncio.get_running_loop().time()
+        if reason and (reason != self._logged or now_s >= self._logged_s + LOG_INTERVAL_S):
+            self._logged, self._logged_s = reason, now_s
+            self._on_wait(reason)
+            logger.log(level, "%s", reason)
+            notify(f"STATUS={' '.join(reason.split())}")  # a line break from a peer would begin another field
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.ended.wait(), RETRY_INTERVAL_S)
 
 
 class StoreJoinPolicy:

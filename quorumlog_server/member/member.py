@@ -16,17 +16,22 @@ from kvstore.server.ports.http import StoreHttpServer
 from kvstore.storage.errors import StateError
 from ngrpc.tls.credentials import server_credentials
 from quorumlog_server.files.disk_reserve import DiskReserve
-from quorumlog_server.member import full_disk
-from quorumlog_server.member.aside import OtherVoters, Step, SteppedAside, wait_aside
-from quorumlog_server.member.host import Host
+from quorumlog_server.member.join import Waiting
+from quorumlog_server.member.out_of_space import (
+    SPACE_POLL_INTERVAL_S,
+    OtherVoters,
+    Step,
+    SteppedAside,
+    is_disk_full,
+    reading_context,
+    wait_for_space,
+)
 from quorumlog_server.member.parts import start_parts
 from quorumlog_server.member.ports import api_settings, listen_for_clients, listen_for_probes
 from quorumlog_server.member.rejoin import may_rejoin, rejoin
-from quorumlog_server.member.run import Run
-from quorumlog_server.member.waiting import Waiting
-from quorumlog_server.monitoring.aside import AsideStatus, Cause
+from quorumlog_server.member.run import Host, Run
 from quorumlog_server.monitoring.monitor import listening
-from quorumlog_server.monitoring.unready import answer_unready
+from quorumlog_server.monitoring.unready import Cause, UnreadyStatus, answer_unready
 from quorumlog_server.service_manager import notify
 from quorumlog_server.settings.flags import ServeConfig
 from raft import RaftError
@@ -40,7 +45,7 @@ class Member:
     def __init__(self, config: ServeConfig, *, _host: Host | None = None) -> None:
         self._config = config
         self._host = _host or Host()
-        self._aside = AsideStatus()
+        self._unready = UnreadyStatus()
         self._reserve = DiskReserve(config.data_dir, config.disk_reserve_bytes)
         self._stopped = asyncio.Event()
         self._run: Run | None = None
@@ -49,7 +54,7 @@ class Member:
         """Serve until `stop`. Raises the error if a fatal one ends it. For a full disk this member steps
         aside instead, and with --auto-join also for an unusable data directory."""
         while not self._stopped.is_set():
-            self._run = Run(self._config, self._host, self._reserve, self._aside)
+            self._run = Run(self._config, self._host, self._reserve, self._unready)
             try:
                 return await self._run.serve(start_parts)
             except (SteppedAside, RaftError, StateError, OSError) as error:
@@ -67,7 +72,7 @@ class Member:
         config = self._config
         if isinstance(error, SteppedAside):
             cause = error.cause
-        elif full_disk.is_disk_full(error, config.data_dir, self._reserve):
+        elif is_disk_full(error, config.data_dir, self._reserve):
             logger.error("%s", error)
             cause = Cause.FULL_DISK
         elif may_rejoin(config, error) and not self._stopped.is_set():
@@ -77,9 +82,9 @@ class Member:
         self._host.on_stepped_aside()
         if cause is Cause.UNUSABLE_DIRECTORY:
             with self._answering_only_probes(cause):
-                await rejoin(config, error, Waiting(self._stopped, self._aside.explain))
+                await rejoin(config, error, Waiting(self._stopped, self._unready.explain))
         else:
-            await self._wait_for_room(cause)
+            await self._sit_out_shortage(cause)
 
     @contextmanager
     def _answering_only_probes(self, cause: Cause) -> Iterator[None]:
@@ -87,18 +92,18 @@ class Member:
         config = self._config
         tls = None if config.client_tls is None else server_credentials(*config.client_tls)
         urls = (*config.listen_client_urls, *config.listen_metrics_urls)
-        with self._aside.lasting(cause), listening(StoreHttpServer(self._aside.answer), urls, tls):
+        with self._unready.lasting(cause), listening(StoreHttpServer(self._unready.answer), urls, tls):
             yield
 
-    async def _wait_for_room(self, cause: Cause) -> None:
+    async def _sit_out_shortage(self, cause: Cause) -> None:
         """Stay aside while the others have a leader. Without one, serve reads if a start is impossible."""
-        await self._stay_aside(cause)
-        while self._lacks_room_to_start():
+        await self._wait_for_space(cause)
+        while self._lacks_space_to_start():
             await self._serve_reads()
-            if self._lacks_room_to_start():
-                await self._stay_aside(cause)
+            if self._lacks_space_to_start():
+                await self._wait_for_space(cause)
 
-    async def _stay_aside(self, cause: Cause) -> None:
+    async def _wait_for_space(self, cause: Cause) -> None:
         """Say why this member has stopped serving, and wait until it should return (aside.py)."""
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
@@ -108,13 +113,13 @@ class Member:
         )
         notify(f"STATUS=stepped aside: {cause.text}")
         with self._answering_only_probes(cause):
-            if await wait_aside(self._config, self._reserve, cause, self._stopped) is Step.REPLACE_STATE:
-                self._aside.is_state_discarded = True
-                self._aside.states_discarded += 1
+            if await wait_for_space(self._config, self._reserve, cause, self._stopped) is Step.REPLACE_STATE:
+                self._unready.is_state_discarded = True
+                self._unready.states_discarded += 1
         self._reserve.open()
 
-    def _lacks_room_to_start(self) -> bool:
-        return not self._stopped.is_set() and not self._reserve.has_room_for_start()
+    def _lacks_space_to_start(self) -> bool:
+        return not self._stopped.is_set() and not self._reserve.has_space_for_start()
 
     async def _serve_reads(self) -> None:
         """Serve what is in the data directory until there is space for a start, the others have a leader, or
@@ -122,7 +127,7 @@ class Member:
         config = self._config
         async with AsyncExitStack() as stack:
             listen_for_probes(config, stack)
-            reading = full_disk.reading_context(config.data_dir, api_settings(config))
+            reading = reading_context(config.data_dir, api_settings(config))
             context = await asyncio.to_thread(stack.enter_context, reading)
             await listen_for_clients(config, stack, build_methods(context), answer_unready, [])
             needed = f"{self._reserve.start_bytes >> 20} MiB"
@@ -138,6 +143,6 @@ class Member:
             while True:
                 # Not at once: what the member itself has just freed may be gone soon.
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._stopped.wait(), full_disk.POLL_INTERVAL_S)
-                if not self._lacks_room_to_start() or await voters.ask():
+                    await asyncio.wait_for(self._stopped.wait(), SPACE_POLL_INTERVAL_S)
+                if not self._lacks_space_to_start() or await voters.ask():
                     return

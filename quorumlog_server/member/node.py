@@ -17,7 +17,7 @@ from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.member.certificates import transport_options
 from quorumlog_server.member.data_directory import has_founded
 from quorumlog_server.member.run import EndedEarly, Run
-from quorumlog_server.monitoring.aside import Cause
+from quorumlog_server.monitoring.unready import Cause
 from quorumlog_server.settings.flags import ServeConfig
 from raft import (
     DataDirectory,
@@ -62,14 +62,14 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
         loop.call_soon_threadsafe(run.fail, error)
 
     def has_space_for_snapshot() -> bool:  # on the thread that receives it
-        has_space = reserve.has_more()
+        has_space = reserve.has_spare_space()
         if not has_space and not store.has_retained_states():  # else StateRepair makes room
             loop.call_soon_threadsafe(run.step_aside, Cause.NO_ROOM_FOR_SNAPSHOT)
         return has_space
 
     store.on_failure = state_failed
     store.has_space, store.spare_bytes = has_space_for_snapshot, reserve.spare_bytes
-    store.is_lost |= run.aside.is_state_discarded and not store.applied_index
+    store.is_lost |= run.unready.is_state_discarded and not store.applied_index
     node = await Node.start(
         _node_config(config, directory, run.outdated),
         store,
@@ -81,7 +81,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
     run.stack.push_async_callback(_stop_node, run, node)
     run.spawn(node.wait_stopped(), "node")
     run.spawn(StateRepair(store, node).run(), "repair")
-    if not reserve.has_more():  # before anybody measures again
+    if not reserve.has_spare_space():  # before anybody measures again
         store.report_space(is_short=True)
         node.keep_log(config.log_bytes_max // TIGHT_LOG_SHARE)
     store.start(scrub_pause_s=config.corrupt_check_s)
@@ -102,7 +102,7 @@ async def catch_up(run: Run, node: Node, store: Store) -> None:
     if run.ended.is_set():
         raise EndedEarly
     if not store.is_lost:
-        run.aside.is_state_discarded = False
+        run.unready.is_state_discarded = False
     if not (store.is_lost or node.status().is_recovering):
         await asyncio.to_thread(store.remove_damaged)
 

@@ -21,23 +21,58 @@ waits of these steps share one deadline (run.py).
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Final
 
+from kvstore.errors import ApiError
+from kvstore.server import ApiContext
+from kvstore.storage.errors import StateError
+from kvstore.store import Store
+from kvstore.tasks.auto_compaction import AutoCompaction, AutoCompactor
+from kvstore.tasks.features import Features
 from kvstore.tasks.lease_expiry import LeaseExpiry
-from kvstore.tasks.publication import publish_labels
+from kvstore.tasks.publication import keep_urls_published, publish_labels, publish_member
+from kvstore.tasks.space import Space, SpaceLimits, SpaceMonitor
+from kvstore.tasks.state_comparison import StateComparison
+from quorumlog_server.faults.client import COMPACT_TIMEOUT_S, SOCKET_NAME
+from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
+from quorumlog_server.faults.observation import observe
 from quorumlog_server.files.volume import Volume
-from quorumlog_server.member import full_disk
 from quorumlog_server.member.certificates import check_certificates
 from quorumlog_server.member.data_directory import open_directory, warn_of_outdated_beginning
-from quorumlog_server.member.fault_injection import start_fault_injection
 from quorumlog_server.member.join import StoreJoinPolicy
-from quorumlog_server.member.node import catch_up, start_node
-from quorumlog_server.member.ports import explain_to_probes, listen_for_probes, log_addresses, serve_clients
+from quorumlog_server.member.node import TIGHT_LOG_SHARE, catch_up, start_node
+from quorumlog_server.member.out_of_space import remove_left_over, report_state_size
+from quorumlog_server.member.ports import (
+    explain_to_probes,
+    listen_for_probes,
+    log_addresses,
+    serve_clients,
+    shown_url,
+)
 from quorumlog_server.member.rejoin import delete_outdated
-from quorumlog_server.member.run import EndedEarly, Run
-from quorumlog_server.member.tasks import compact, publish, run_coordinator, watch_space
-from raft import DataDirectory, LogStalled, bootstrap
+from quorumlog_server.member.run import EndedEarly, Run, is_from_closed_store
+from quorumlog_server.monitoring.forecast import DISK, QUOTA
+from quorumlog_server.monitoring.monitor import Monitor
+from quorumlog_server.monitoring.unready import Cause
+from quorumlog_server.service_manager import notify
+from quorumlog_server.settings.addresses import reachable_urls
+from quorumlog_server.settings.flags import CoordinatorConfig
+from raft import DataDirectory, FaultyTransport, LogStalled, Node, bootstrap
 from raft.internal import address_of, check_can_listen
+
+logger = logging.getLogger("quorumlog.serve")
+
+JOURNAL_FORMAT_MIN: Final = 6
+"""What the previous release publishes. A coordinator with less would misread today's workflows."""
+OUTDATED_POLL_S: Final = 0.5
+
+TRANSACTIONS_COMPACTION: Final = AutoCompaction("periodic", 3600)
+"""Each step of a transaction is a write. Keeping the history of all of them would fill the disk."""
 
 
 async def start_parts(run: Run) -> None:
@@ -90,7 +125,7 @@ async def _take_directory(run: Run) -> DataDirectory:
     run.stack.callback(close_directory)
     run.reserve.open()  # again, for a volume that has come late
     run.spawn(_end_if_hidden(run, Volume(config.data_dir)), "volume")
-    full_disk.remove_left_over(config.data_dir)
+    remove_left_over(config.data_dir)
     for url in (*config.listen_client_urls, *config.listen_peer_urls, *config.listen_metrics_urls):
         check_can_listen(address_of(url, may_be_https=True))
     return directory
@@ -99,3 +134,137 @@ async def _take_directory(run: Run) -> DataDirectory:
 async def _end_if_hidden(run: Run, volume: Volume) -> None:
     run.fail(await volume.wait_hidden())
     run.host.abort(run.fatal)  # a clean stop would write into the other directory
+
+
+async def start_fault_injection(run: Run, faults: FaultyTransport, node: Node, store: Store) -> None:
+    def members() -> Iterator[MemberName]:
+        try:
+            published = store.published_members()
+        except ApiError as error:
+            if not is_from_closed_store(error):
+                raise
+            published = {}  # the members are then shown by their ids
+        for node_id, member in node.members.items():
+            name = published[node_id].name if node_id in published else ""
+            yield MemberName(node_id, name, tuple(map(partial(shown_url, run.config), member.peer_urls)))
+
+    compact = partial(node.compact_log, timeout_s=COMPACT_TIMEOUT_S)
+    control = FaultControl(node.node_id, faults, members, partial(observe, node, store), compact)
+    faults_socket = FaultSocket(run.config.data_dir, control)
+    await faults_socket.start()
+    run.stack.push_async_callback(faults_socket.stop)
+    logger.warning(
+        "fault injection is enabled: whoever may write to %s can cut this member off",
+        os.path.join(run.config.data_dir, SOCKET_NAME),
+    )
+
+
+async def track_outdated(store: Store, outdated: set[int]) -> None:
+    """Keep the ids of those members in `outdated`, until cancelled.
+
+    Run it after `publish_member`. Earlier, the state may show members as they were before their upgrades,
+    and a member that refused them would never learn better.
+
+    Their published attributes do. This module can go once the previous release names its number
+    (raft/release.py).
+    """
+    while True:
+        with suppress(ApiError, StateError):  # the state is being replaced
+            published = store.published_members().items()
+            outdated.clear()
+            outdated.update(i for i, each in published if each.journal_format < JOURNAL_FORMAT_MIN)
+        await asyncio.sleep(OUTDATED_POLL_S)
+
+
+async def watch_space(run: Run, monitor: Monitor, node: Node) -> SpaceMonitor:
+    """Measure the free space, now and from now on."""
+    config, reserve, context = run.config, run.reserve, monitor.context
+
+    def measure() -> Space:
+        reserve.adjust()
+        return Space(reserve.free_bytes())
+
+    def limit_log(is_tight: bool) -> None:
+        node.keep_log(config.log_bytes_max // (TIGHT_LOG_SHARE if is_tight else 1))
+
+    limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
+    space = SpaceMonitor(context, limits, measure, limit_log, partial(run.step_aside, Cause.FULL_DISK))
+    await space.check()
+    run.spawn(space.keep_measuring(), "space")
+    run.spawn(monitor.forecast.run(partial(_free_bytes, run, context.store)), "space forecast")
+    run.spawn(report_state_size(node, context.store), "state size")
+    return space
+
+
+async def _free_bytes(run: Run, store: Store) -> dict[str, int]:
+    """Return the bytes that are left under each limit."""
+    free_bytes = {DISK: await asyncio.to_thread(run.reserve.free_bytes) - run.config.disk_reserve_bytes}
+    if quota_bytes := run.config.quota_backend_bytes:
+        free_bytes[QUOTA] = quota_bytes - store.usage().in_use_bytes
+    return free_bytes
+
+
+async def compact(settings: AutoCompaction, context: ApiContext) -> None:
+    """Compact old history until cancelled."""
+    compactor = AutoCompactor(
+        settings,
+        context.replica,
+        lambda: context.store.revision,
+        now_s=asyncio.get_running_loop().time,
+        sleep=asyncio.sleep,
+        timeout_s=context.settings.request_timeout_s,
+    )
+    await compactor.run()
+
+
+async def run_coordinator(run: Run, settings: CoordinatorConfig, monitor: Monitor, node: Node) -> None:
+    """Take part in distributed transactions."""
+    from quorumlog_server.coordinator.service import (
+        coordinating,  # imported late: it takes 150 ms
+        signing_keys,
+    )
+    from quorumlog_server.member.backend import ClusterView, member_backend
+
+    config, context = run.config, monitor.context
+    own_urls = (
+        *config.listen_client_urls,
+        *config.advertise_client_urls,
+        *config.listen_peer_urls,
+        *config.listen_metrics_urls,
+    )
+    view = ClusterView(config.name, node, context, run.faults)
+    keys = await run.stack.enter_async_context(signing_keys(settings.signing_secret_file))
+    backend = member_backend(node, context, own_urls, view.observe)
+    monitor.is_coordinator_closed = lambda: settings.is_closed(backend.requires_login())
+    running = coordinating(settings, config.name, backend, keys)
+    monitor.coordinator = coordinator = await run.stack.enter_async_context(running)
+
+    async def compact_once_used() -> None:
+        await coordinator.is_used.wait()
+        await compact(TRANSACTIONS_COMPACTION, context)
+
+    if run.config.auto_compaction is None and not run.config.is_history_kept:
+        run.spawn(compact_once_used(), "compaction of transactions")
+
+
+async def publish(run: Run, context: ApiContext, space: SpaceMonitor) -> None:
+    """Publish this member's addresses, report it as ready, and start the tasks that need a majority."""
+    notify("STATUS=waiting until a majority of the members runs")
+    config = run.config
+    listen_urls = config.coordinator.listen_urls if config.coordinator else ()
+    coordinator_urls = reachable_urls(listen_urls, config.advertise_client_urls[0])
+    await publish_member(
+        context, config.name, config.advertise_client_urls, coordinator_urls=coordinator_urls
+    )
+    run.spawn(track_outdated(context.store, run.outdated), "outdated members")
+    await asyncio.to_thread(context.store.remove_damaged)  # if the replay alone could not justify that
+    run.host.on_ready()
+    addresses = ",".join(run.config.listen_client_urls)
+    logger.info("ready to serve client requests on %s", addresses)
+    notify(f"READY=1\nSTATUS=serving clients on {addresses}")
+    run.spawn(space.keep_publishing(), "published space")
+    publishing = keep_urls_published(context, config.advertise_client_urls, coordinator_urls)
+    run.spawn(publishing, "published URLs")
+    run.spawn(Features(context).run(), "features")
+    if run.config.corrupt_check_s:
+        await StateComparison(context, run.config.corrupt_check_s).run()

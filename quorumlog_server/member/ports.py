@@ -50,7 +50,7 @@ async def serve_clients(run: Run, node: Node, store: Store, probes: StoreHttpSer
     context.restored_from = read_source(run.config.data_dir)
     methods = build_methods(context)
     monitor = Monitor(context, node)
-    monitor.aside = run.aside
+    monitor.unready = run.unready
     monitor.certificates = monitored_certificates(run.config)
     probes.answer = monitor.answer
 

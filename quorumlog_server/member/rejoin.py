@@ -31,8 +31,7 @@ from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.restored_note import DamagedNote
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member.certificates import transport_options
-from quorumlog_server.member.join import empty_member, take_place
-from quorumlog_server.member.waiting import RETRY_INTERVAL_S, Waiting
+from quorumlog_server.member.join import RETRY_INTERVAL_S, Waiting, empty_member, take_place
 from quorumlog_server.settings.flags import ServeConfig
 from raft import NO_NODE, MemberRemoved, Node, NodeId, RaftError, bootstrap, inspect_directory
 from raft.internal import address_of, logged_members

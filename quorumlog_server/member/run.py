@@ -6,18 +6,18 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
 from typing import Any, Final
 
 from kvstore.errors import SERVER_STOPPED, ApiError
 from kvstore.storage.errors import StateError
 from quorumlog_server.files.disk_reserve import DiskReserve
-from quorumlog_server.member.aside import SteppedAside
-from quorumlog_server.member.host import Host
-from quorumlog_server.monitoring.aside import AsideStatus, Cause
+from quorumlog_server.member.out_of_space import SteppedAside
+from quorumlog_server.monitoring.monitor import Monitor
+from quorumlog_server.monitoring.unready import Cause, UnreadyStatus
 from quorumlog_server.service_manager import notify
 from quorumlog_server.settings.flags import ServeConfig
-from raft import FaultyTransport, LogStalled, RaftError, Stopping
+from raft import FaultyTransport, LogStalled, Node, RaftError, Stopping
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -28,6 +28,37 @@ STOP_WAITS_S_MAX: Final = 6.0
 """How long the steps of a stop may wait in total for participants, proposals and clients. Without a
 quorum each step would use up its own timeout, and their sum exceeds `STOP_S_MAX`. A leader's handover does
 not count, since the other members would pay for its failure."""
+
+
+class Host:
+    """A process that outlives its member, such as that of a test. process.py has the one of `serve`.
+
+    Sockets, clocks and files are not part of this. All layers get them from the event loop and the standard
+    library, so that is where the simulator replaces them.
+    """
+
+    def node_options(self) -> dict[str, Any]:
+        """Return further arguments for `Node.start`, such as workers for disk I/O that need no threads."""
+        return {}
+
+    def watching_loop(self) -> AbstractContextManager[None]:
+        """Return a context in which an event loop that hangs ends the process."""
+        return nullcontext()
+
+    def on_started(self, node: Node, monitor: Monitor) -> None:
+        """Called when all parts of the member run."""
+
+    def on_ready(self) -> None:
+        """Called when the member knows a leader, and has served a write."""
+
+    def on_stopping(self) -> None:
+        """Called when the member begins to stop."""
+
+    def on_stepped_aside(self) -> None:
+        """Called when the member has stopped, and will start again."""
+
+    def abort(self, error: BaseException | None) -> None:
+        """End the process without cleaning up, if it belongs to the member."""
 
 
 class EndedEarly(Exception):
@@ -42,11 +73,11 @@ def is_from_closed_store(error: BaseException) -> bool:
 class Run:
     """The first fatal error of any part ends all of them."""
 
-    def __init__(self, config: ServeConfig, host: Host, reserve: DiskReserve, aside: AsideStatus) -> None:
+    def __init__(self, config: ServeConfig, host: Host, reserve: DiskReserve, unready: UnreadyStatus) -> None:
         self.config = config
         self.host = host
         self.reserve = reserve
-        self.aside = aside
+        self.unready = unready
         self.stack = AsyncExitStack()
         """Stops the parts, in the reverse order of their starts."""
         self.ended = asyncio.Event()

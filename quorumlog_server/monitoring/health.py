@@ -78,12 +78,12 @@ class Health:
     async def run(self, checks: Collection[CheckId]) -> tuple[bool, str]:
         """Return whether all these checks passed, and a line for each, in the form that Kubernetes servers
         use."""
-        is_well, lines = True, []
+        is_healthy, lines = True, []
         for check in checks:
             failure = await self._result(check)
-            is_well = is_well and not failure
+            is_healthy = is_healthy and not failure
             lines.append(f"[-]{check.name} failed: {failure}\n" if failure else f"[+]{check.name} ok\n")
-        return is_well, "".join(lines)
+        return is_healthy, "".join(lines)
 
     async def results(self) -> Mapping[CheckId, bool]:
         """Return whether each check passes now."""

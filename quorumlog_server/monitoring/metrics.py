@@ -23,12 +23,12 @@ from kvstore.mvcc.leases import TTL_EXPONENT_MAX, LeaseCounts
 from kvstore.server import ApiContext
 from kvstore.server.ports.grpc_server import GrpcServer
 from kvstore.server.requests.version import etcd_version
+from kvstore.server.services import ack_status
 from kvstore.store import Store
 from quorumlog._standard_error import lost_lines
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
-from quorumlog_server.monitoring.outsiders import outsider_metrics
-from raft import Node
-from raft.internal import BOUNDS_S, Durations
+from raft import AckState, Node, OutsiderKind
+from raft.internal import BOUNDS_S, WAIT_BUCKETS_MS, AckStats, Durations, TransportStats
 
 if TYPE_CHECKING:
     from kvstore.server.ports.gate import Calls
@@ -38,6 +38,21 @@ _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
 _CALL_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 _CODES: Final = {code: code.name.title().replace("_", "") for code in Code} | {Code.CANCELLED: "Canceled"}
 """The names that grpc-go gives them."""
+
+OUTSIDER: Final = "quorumlog_peer_outsider"
+OUTSIDER_LABELS: Final = ("kind", "member_id", "address")
+
+_ACK_PREFIX: Final = "quorumlog_ack_"
+_ACK_COUNTERS: Final = {
+    "yes_tx": "Writes that met the ack policy, or their own request. Those that shared an entry count once.",
+    "no_tx": "Writes that did not meet the ack policy, or their own request.",
+    "policy_failed_tx": "Applied writes whose clients got an error for lack of acknowledgements.",
+    "tx_waits": "Writes that had to wait for acknowledgements after they were applied.",
+    "net_waits": "Reports of the members' progress that arrived while a write waited.",
+    "wait_timeouts": "Waits for acknowledgements that timed out.",
+    "wait_pos_backtraverse": "Acknowledgements that arrived out of order.",
+    "timefunc_failures": "Times that the monotonic clock went backwards.",
+}
 
 
 class Metrics:
@@ -295,9 +310,9 @@ def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
 
 def _traffic(servers: Sequence[GrpcServer]) -> Iterator[Metric]:
     known = [server.traffic_bytes for server in servers]
-    told = [traffic for traffic in known if traffic is not None]
-    if told:
-        received, sent = map(sum, zip(*told, strict=True))
+    measured = [traffic for traffic in known if traffic is not None]
+    if measured:
+        received, sent = map(sum, zip(*measured, strict=True))
         yield counter("etcd_network_client_grpc_received_bytes", "Bytes received from clients.", received)
         yield counter("etcd_network_client_grpc_sent_bytes", "Bytes sent to clients.", sent)
 
@@ -308,8 +323,8 @@ def _health_checks(health: Health, checked: Mapping[CheckId, bool]) -> Iterator[
     made = CounterMetricFamily(
         "etcd_server_healthchecks", "Health checks performed, by result.", labels=(*labels, "status")
     )
-    for check, is_well in checked.items():
-        passes.add_metric(check, is_well)
+    for check, is_healthy in checked.items():
+        passes.add_metric(check, is_healthy)
         made.add_metric((*check, "success"), health.passed[check])
         made.add_metric((*check, "error"), health.failed[check])
     yield passes
@@ -339,3 +354,93 @@ def _histogram(name: str, text: str, durations: Durations) -> Metric:
 
 def _buckets(durations: Durations) -> list[tuple[str, float]]:
     return list(zip(_BOUNDS, accumulate(durations.counts), strict=True))
+
+
+def outsider_metrics(stats: TransportStats) -> Iterator[Metric]:
+    recent = GaugeMetricFamily(
+        OUTSIDER,
+        "A copy of a member, or a member of another cluster, that this member has met lately.",
+        labels=OUTSIDER_LABELS,
+    )
+    for each in stats.outsiders.recent():
+        recent.add_metric([each.kind.value, f"{each.node_id:x}", each.address], 1)
+    yield recent
+    handshakes = CounterMetricFamily(
+        "quorumlog_peer_outsider_handshakes",
+        "Handshakes with copies of members, and with members of other clusters.",
+        labels=["kind"],
+    )
+    for kind in OutsiderKind:
+        handshakes.add_metric([kind.value], stats.outsiders.handshakes[kind])
+    yield handshakes
+
+
+def ack_metrics(context: ApiContext) -> Iterator[Metric]:
+    stats, names = context.replica.ack_stats, ack_status.member_names(context)
+    yield gauge(_ACK_PREFIX + "policy_enabled", "Whether an ack policy is on.", stats.status is not None)
+    yield gauge(
+        _ACK_PREFIX + "policy_suspended",
+        "Whether a recovery has suspended the ack policy, and no operator has decided on it since.",
+        bool(ack_status.suspended_policy(context)),
+    )
+    if stats.status is not None:
+        yield from _ack_policy(stats, names)
+    yield from _ack_waits(stats)
+    if context.replica.leader == context.replica.node_id:
+        yield from _lags(stats, names)
+
+
+def _ack_policy(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
+    states = GaugeMetricFamily(
+        _ACK_PREFIX + "policy_state", "1 for the ack policy's state.", labels=["state"]
+    )
+    for state in AckState:
+        states.add_metric([state.value], state is stats.status)
+    yield states
+    health = stats.health
+    if health.is_met is None:
+        return
+    yield gauge(_ACK_PREFIX + "policy_met", "Whether a write would meet the ack policy now.", health.is_met)
+    yield gauge(_ACK_PREFIX + "clients", "Replicas that are up, and count towards the policy.", stats.clients)
+    blocks = {member: member in health.absent | health.slow for member in names}
+    yield _by_member(
+        _ACK_PREFIX + "policy_blocked", "Whether a member keeps the policy unmet.", blocks, names
+    )
+
+
+def _ack_waits(stats: AckStats) -> Iterator[Metric]:
+    counters = stats.counters
+    for name, text in _ACK_COUNTERS.items():
+        yield counter(_ACK_PREFIX + name, text, getattr(counters, name))
+    yield counter(_ACK_PREFIX + "no_times", "Times that the ack policy has degraded.", stats.no_times)
+    yield counter(
+        _ACK_PREFIX + "net_wait_seconds",
+        "Time spent waiting for reports of the members' progress.",
+        counters.net_wait_time_us / 1e6,
+    )
+    yield gauge(_ACK_PREFIX + "wait_sessions", "Applied writes that are waiting now.", stats.wait_sessions)
+    bounds = (*(str(bound_ms / 1000) for bound_ms in WAIT_BUCKETS_MS), "+Inf")
+    yield HistogramMetricFamily(
+        _ACK_PREFIX + "tx_wait_seconds",
+        "Time that writes waited for acknowledgements after they were applied.",
+        buckets=list(zip(bounds, accumulate(counters.wait_histogram), strict=True)),
+        sum_value=counters.tx_wait_time_us / 1e6,
+    )
+
+
+def _lags(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
+    prefix, lags = "quorumlog_replica_lag_", stats.members
+    entries = {member: lag.match_lag_entries for member, lag in lags.items()}
+    sizes = {member: lag.match_lag_bytes or 0 for member, lag in lags.items()}
+    delays = {member: delay_s for member, delay_s in stats.health.delays_s.items() if member in lags}
+    yield _by_member(prefix + "entries", "Entries of the leader's log that a member lacks.", entries, names)
+    yield _by_member(prefix + "bytes", "Bytes of the leader's log that a member lacks.", sizes, names)
+    yield _by_member(prefix + "seconds", "How long after a majority a member has a write.", delays, names)
+
+
+def _by_member(name: str, text: str, values: Mapping[int, float], names: Mapping[int, str]) -> Metric:
+    """The id keeps the series apart if two members have the same name."""
+    family = GaugeMetricFamily(name, text, labels=["member", "member_id"])
+    for member, value in values.items():
+        family.add_metric([names.get(member, f"{member:x}"), f"{member:x}"], value)
+    return family

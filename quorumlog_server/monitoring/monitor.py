@@ -23,11 +23,10 @@ from ngrpc.sockets.listener import Listener
 from quorumlog_server.descriptors import reserved_descriptors
 from quorumlog_server.files import set_aside
 from quorumlog_server.monitoring import METRICS
-from quorumlog_server.monitoring.aside import AsideStatus
 from quorumlog_server.monitoring.certificates import Certificates
 from quorumlog_server.monitoring.forecast import SpaceForecast
 from quorumlog_server.monitoring.health import CheckId, Health
-from quorumlog_server.monitoring.unready import health_json
+from quorumlog_server.monitoring.unready import UnreadyStatus, health_json
 from quorumlog_server.release import release
 from quorumlog_server.settings.addresses import is_https
 from raft import ListenError, Node
@@ -60,7 +59,7 @@ class Monitor:
         """Set by `serve` if this member takes part in distributed transactions."""
         self.is_coordinator_closed: Callable[[], bool] = lambda: False
         """Replaced together with `coordinator`."""
-        self.aside = AsideStatus()
+        self.unready = UnreadyStatus()
         """Replaced by `serve` with that of its process."""
         self._metrics: Metrics | None = None
         self._pages: dict[str, Page] = {
@@ -102,8 +101,8 @@ class Monitor:
 
     async def _checked(self, checks: Sequence[CheckId], query: Query) -> Response:
         excluded: Collection[str] = query.get("exclude", ())
-        is_well, lines = await self.health.run([check for check in checks if check.name not in excluded])
-        if not is_well:
+        is_healthy, lines = await self.health.run([check for check in checks if check.name not in excluded])
+        if not is_healthy:
             return text_response(HTTPStatus.SERVICE_UNAVAILABLE, lines)
         return text_response(HTTPStatus.OK, (lines if "verbose" in query else "") + "ok\n")
 
@@ -112,12 +111,16 @@ class Monitor:
         in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
         if self._metrics is None:
             await in_thread(import_module, "quorumlog_server.monitoring.metrics")
-        from quorumlog_server.monitoring.acks import ack_metrics
-        from quorumlog_server.monitoring.metrics import Metrics, as_text, gauge  # late: it takes 2 MB
+        from quorumlog_server.monitoring.metrics import (  # late: it takes 2 MB
+            Metrics,
+            ack_metrics,
+            as_text,
+            gauge,
+        )
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
-        read += self.aside.metrics()
+        read += self.unready.metrics()
         kept = await in_thread(set_aside.directories, self._node.config.data_dir)
         read.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(kept)))
         read += await in_thread(self.certificates.metrics, self._node.config.transport.tls)

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from coordinator.metrics import BOUNDS_S, FINAL, Counts
+from coordinator.metrics import BOUNDS_S, FINAL, Metrics
 from coordinator.models import MODELS
+from coordinator.storage.workflows import RunState
 from coordinator.transaction import Result
 from quorumlog_server.monitoring.metrics import gauge
-from quorumlog_server.monitoring.workflows import workflow_metrics
 
 if TYPE_CHECKING:
-    from coordinator.participants import Participant
+    from coordinator.participants.reports import Participant
     from coordinator.runtime import Statistics
+    from coordinator.workflows.census import FunctionLoad
 
 PARTICIPANTS_MAX: Final = 20
 """Only those that have failed for longest have a series of their own."""
@@ -26,14 +27,22 @@ RECORDS_MAX: Final = 20
 _BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 _PREFIX: Final = "quorumlog_transactions_"
 
+FUNCTIONS_MAX: Final = 100
+"""The most functions that have series of their own. Any client can name a new one."""
 
-def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
-    state = seen.state
+_WORKFLOW_PREFIX: Final = "quorumlog_workflows_"
+UNFINISHED: Final = _WORKFLOW_PREFIX + "unfinished"
+FUNCTION_WORKERS: Final = _WORKFLOW_PREFIX + "function_workers"
+UNSERVED_FUNCTIONS: Final = _WORKFLOW_PREFIX + "unserved_functions"
+
+
+def transaction_metrics(stats: Statistics, unix_ms: int) -> Iterator[Metric]:
+    state = stats.state
     unfinished = GaugeMetricFamily(_PREFIX + "unfinished", "Unfinished transactions.", labels=["status"])
-    for status, number in seen.unfinished.items():
+    for status, number in stats.unfinished.items():
         unfinished.add_metric([status], number)
     yield unfinished
-    yield gauge(_PREFIX + "oldest_seconds", "Age of the oldest unfinished transaction.", seen.oldest_s)
+    yield gauge(_PREFIX + "oldest_seconds", "Age of the oldest unfinished transaction.", stats.oldest_s)
     yield gauge(
         _PREFIX + "attention",
         "Transactions that need attention: an operator must intervene.",
@@ -45,12 +54,12 @@ def transaction_metrics(seen: Statistics, unix_ms: int) -> Iterator[Metric]:
         state.is_paused,
     )
     yield gauge(
-        _PREFIX + "halted", "Whether transactions wait because no node executes them.", seen.is_halted
+        _PREFIX + "halted", "Whether transactions wait because no node executes them.", stats.is_halted
     )
-    yield from _unreadable(seen.unreadable)
-    yield from _counts(seen.counts)
+    yield from _unreadable(stats.unreadable)
+    yield from _counters(stats.metrics)
     yield from _participants(state.participants, unix_ms)
-    yield from workflow_metrics(seen.workers, seen.functions)
+    yield from workflow_metrics(stats.workers, stats.functions)
 
 
 def closed_metric(is_closed: bool) -> Metric:
@@ -71,27 +80,27 @@ def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:
     yield named
 
 
-def _counts(counts: Counts) -> Iterator[Metric]:
+def _counters(metrics: Metrics) -> Iterator[Metric]:
     """Yield counters for all models and final statuses from the start, so that monitors see the first
     increase."""
     begun = Metric(_PREFIX + "begun", "Transactions started.", "counter")
     ended = Metric(_PREFIX + "ended", "Transactions finished.", "counter")
     for model in MODELS:
-        begun.add_sample(begun.name + "_total", {"type": model}, counts.begun[model])
+        begun.add_sample(begun.name + "_total", {"type": model}, metrics.begun[model])
         for status in FINAL:
             labels = {"type": model, "status": status.value}
-            ended.add_sample(ended.name + "_total", labels, counts.ended[model, status])
+            ended.add_sample(ended.name + "_total", labels, metrics.ended[model, status])
     yield begun
     yield ended
     calls = Metric(_PREFIX + "calls", "Calls to participants.", "counter")
     for result in Result:
         if result is not Result.LOST:  # then nobody knows whether it was made
-            calls.add_sample(calls.name + "_total", {"result": result}, counts.calls[result])
+            calls.add_sample(calls.name + "_total", {"result": result}, metrics.calls[result])
     yield calls
     times = HistogramMetricFamily(
         _PREFIX + "seconds", "Duration of finished transactions.", labels=["status"]
     )
-    for status, known in counts.times.items():
+    for status, known in metrics.times.items():
         buckets = list(zip(_BOUNDS, accumulate(known.counts), strict=True))
         times.add_metric([status], buckets, known.total_s)
     yield times
@@ -113,3 +122,33 @@ def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterat
     for each in sorted(failing, key=lambda each: each.failing_since_unix_ms)[:PARTICIPANTS_MAX]:
         seconds.add_metric([each.address], max(unix_ms - each.failing_since_unix_ms, 0) / 1000)
     yield seconds
+
+
+def workflow_metrics(workers: Mapping[str, int], functions: Sequence[FunctionLoad]) -> Iterator[Metric]:
+    """`workers` has the number for each service. The coordinator limits the number of services."""
+    by_service = GaugeMetricFamily(_WORKFLOW_PREFIX + "workers", "Live workers.", labels=["service"])
+    for service, number in workers.items():
+        by_service.add_metric([service], number)
+    yield by_service
+    yield gauge(
+        UNSERVED_FUNCTIONS,
+        "Functions that workflows or schedules need, and no live worker defines.",
+        sum(load.is_unserved for load in functions),
+    )
+    labels = ["service", "function"]
+    serving = GaugeMetricFamily(FUNCTION_WORKERS, "Live workers that define a function.", labels=labels)
+    unfinished = GaugeMetricFamily(UNFINISHED, "Unfinished workflows.", labels=[*labels, "state"])
+    ranked = sorted(functions, key=_urgency, reverse=True)
+    for load in ranked[:FUNCTIONS_MAX]:
+        serving.add_metric([load.service, load.function], load.workers)
+        for state, number in load.workflows.items():
+            unfinished.add_metric([load.service, load.function, state], number)
+    if others := ranked[FUNCTIONS_MAX:]:
+        for state in RunState:  # no service has an empty name
+            unfinished.add_metric(["", "", state], sum(load.workflows[state] for load in others))
+    yield serving
+    yield unfinished
+
+
+def _urgency(load: FunctionLoad) -> tuple[int, ...]:
+    return load.is_unserved, load.workflows[RunState.QUEUED], sum(load.workflows.values())

@@ -1,14 +1,29 @@
-"""Answers probes while a member starts, shuts down, or has stopped serving."""
+"""Answers probes while a member starts, shuts down, or has stopped serving.
+
+Its client ports then speak only HTTP/1.1. So gRPC clients find it down, and send it nothing: etcd's would not
+retry a write that it refused. Probes, monitors and `quorumlog doctor` still learn why.
+"""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum
 from http import HTTPStatus
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ngrpc.http_server.messages import JSON, Request, Response, text_response
+from quorumlog_server.monitoring import METRICS
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
 
 UNREADY_REASON: Final = "this member is starting or stopping"
+
+ASIDE_METRIC: Final = "quorumlog_stepped_aside"
+STEPS_METRIC: Final = "quorumlog_steps_aside"
 
 
 async def answer_unready(request: Request, reason: str = UNREADY_REASON) -> Response:
@@ -29,3 +44,75 @@ async def answer_unready(request: Request, reason: str = UNREADY_REASON) -> Resp
 def health_json(health: str, reason: str) -> str:
     """Return the body of /health."""
     return json.dumps({"health": health, "reason": reason}, separators=(",", ":"))
+
+
+class Cause(Enum):
+    """Why a member stops serving. The values are labels of a metric."""
+
+    FULL_DISK = "full_disk"
+    NO_ROOM_FOR_SNAPSHOT = "no_room_for_snapshot"
+    UNUSABLE_DIRECTORY = "unusable_directory"
+
+    @property
+    def text(self) -> str:
+        return {
+            Cause.FULL_DISK: "its disk is nearly full",
+            Cause.NO_ROOM_FOR_SNAPSHOT: "it needs a snapshot, for which its disk has no room",
+            Cause.UNUSABLE_DIRECTORY: "it cannot use its data directory, and waits to rejoin",
+        }[self]
+
+
+@dataclass(slots=True)
+class UnreadyStatus:
+    """Lasts as long as the process."""
+
+    cause: Cause | None = None
+    """None while the member serves."""
+    reason: str = ""
+    """What probes are told."""
+    steps: int = 0
+    """How often it has stopped serving."""
+    states_discarded: int = 0
+    is_state_discarded: bool = False
+    """Whether the state was discarded to make room, and no snapshot has replaced it yet. It must not be
+    rebuilt from the log, which would fill the disk again."""
+
+    @contextmanager
+    def lasting(self, cause: Cause) -> Iterator[None]:
+        """Count the member as having stopped serving during the block."""
+        self.cause, self.reason = cause, f"this member has stepped aside: {cause.text}"
+        self.steps += 1
+        try:
+            yield
+        finally:
+            self.cause = None
+
+    def explain(self, reason: str) -> None:
+        self.reason = reason
+
+    def metrics(self) -> list[Metric]:
+        # Imported late: it takes 2 MB of memory.
+        from prometheus_client.core import GaugeMetricFamily
+
+        from quorumlog_server.monitoring.metrics import counter
+
+        aside = GaugeMetricFamily(ASIDE_METRIC, "Whether this member has stepped aside.", labels=["cause"])
+        for cause in Cause:
+            aside.add_metric([cause.value], cause is self.cause)
+        return [
+            aside,
+            counter(STEPS_METRIC, "How often this member has stepped aside.", self.steps),
+            counter(
+                "quorumlog_states_discarded",
+                "How often this member has discarded its state, to make room for a snapshot.",
+                self.states_discarded,
+            ),
+        ]
+
+    async def answer(self, request: Request) -> Response:
+        """Answer any request to a member that has stopped serving."""
+        if request.path != "/metrics":
+            return await answer_unready(request, self.reason)
+        from quorumlog_server.monitoring.metrics import as_text
+
+        return text_response(HTTPStatus.OK, as_text(self.metrics()), METRICS)

@@ -35,7 +35,7 @@ class Addresses:
     def __init__(
         self,
         values: Mapping[str, str],
-        faults: list[str],
+        errors: list[str],
         for_clients: Restrictions = UNRESTRICTED,
         for_peers: Restrictions = UNRESTRICTED,
         *,
@@ -44,7 +44,7 @@ class Addresses:
         """`values`: all settings by name. `is_insecure`: allow addresses beyond loopback without
         certificates."""
         self._values = values
-        self._faults = faults
+        self._errors = errors
         self._for_clients = for_clients
         self._for_peers = for_peers
         self._is_insecure = is_insecure
@@ -79,15 +79,15 @@ class Addresses:
         As in etcd, --trusted-ca-file alone makes clients show certificates. In etcd --client-cert-auth alone
         admits clients that any authority of the system vouches for; here it is refused.
         """
-        values, faults = self._values, self._faults
+        values, errors = self._values, self._errors
         files = TlsFiles(
             values["cert-file"], values["key-file"], values["trusted-ca-file"], self._for_clients
         )
         if asks_clients and not files.authorities:
-            faults.append("--client-cert-auth needs --trusted-ca-file: the authorities to trust")
+            errors.append("--client-cert-auth needs --trusted-ca-file: the authorities to trust")
         secure = [url for url in urls if is_https(url)]
         if secure and not (files.certificate and files.key):
-            faults.append(f"{secure[0]} needs --cert-file and --key-file")
+            errors.append(f"{secure[0]} needs --cert-file and --key-file")
         if (files.certificate or files.key or files.authorities) and len(secure) < len(urls):
             plain = ", ".join(url for url in urls if not is_https(url))
             self.warnings.append(f"no TLS at {plain}: certificates apply only to https URLs")
@@ -108,14 +108,14 @@ class Addresses:
         files = TlsFiles(values["cert-file"], values["key-file"], authorities, restrictions)
         secure = [url for url in urls if is_https(url)]
         if secure and not (files.certificate and files.key):
-            self._faults.append(f"{secure[0]} needs --cert-file and --key-file")
+            self._errors.append(f"{secure[0]} needs --cert-file and --key-file")
         if not secure and values["coordinator-trusted-ca-file"] not in ("", "none"):
-            self._faults.append("--coordinator-trusted-ca-file needs https in --listen-coordinator-urls")
+            self._errors.append("--coordinator-trusted-ca-file needs https in --listen-coordinator-urls")
         for url in urls:
             if self._is_insecure or is_loopback(url) or (url in secure and files.authorities):
                 continue
             if not values["coordinator-token-file"]:
-                self._faults.append(
+                self._errors.append(
                     f"--listen-coordinator-urls {url} is not on loopback: without --coordinator-token-file, "
                     "or https with client certificates, whoever reaches this address could start and stop "
                     "transactions (--insecure allows that)"
@@ -163,7 +163,7 @@ class Addresses:
         for part in split_list(text):
             member, equals, url = split_pair(part)
             if not member or not equals:
-                self._faults.append(f"--initial-cluster: {part!r} is not NAME=URL")
+                self._errors.append(f"--initial-cluster: {part!r} is not NAME=URL")
                 continue
             urls_of.setdefault(member, []).extend(self._peer_urls("--initial-cluster", url))
         members: dict[NodeId, InitialMember] = {}
@@ -171,7 +171,7 @@ class Addresses:
         for member, urls in urls_of.items():
             for url in urls:
                 if url in seen:
-                    self._faults.append(f"--initial-cluster: {url} is given twice")
+                    self._errors.append(f"--initial-cluster: {url} is given twice")
                 seen.add(url)
             if urls:
                 members[member_id(tuple(urls), token)] = InitialMember(member, tuple(sorted(urls)))
@@ -180,9 +180,9 @@ class Addresses:
         if not is_first_start or (may_join and lists_others):
             return members
         if name not in urls_of:
-            self._faults.append(f"--initial-cluster has no member called {name}, which is --name")
+            self._errors.append(f"--initial-cluster has no member called {name}, which is --name")
         elif sorted(urls_of[name]) != sorted(advertised):
-            self._faults.append(
+            self._errors.append(
                 f"--initial-cluster gives {name} the URLs {','.join(urls_of[name])}, but "
                 f"--initial-advertise-peer-urls are {','.join(advertised)}"
             )
@@ -191,7 +191,7 @@ class Addresses:
     def peer_tls(self, listen: Sequence[str], *, asks_peers: bool) -> TlsFiles | None:
         """Return the files for https between members; None if they use http. Call it after all peer URLs were
         parsed."""
-        values, faults = self._values, self._faults
+        values, errors = self._values, self._errors
         files = (values["peer-cert-file"], values["peer-key-file"], values["peer-trusted-ca-file"])
         self.check_peers_agree()
         if True not in self._is_peer_https:
@@ -202,7 +202,7 @@ class Addresses:
                 self._refuse(PEER_OPTIONS, "https peer URLs")
             return None
         if not all(files):
-            faults.append("https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
+            errors.append("https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
         if not asks_peers:
             self.warnings.append("--peer-client-cert-auth=false has no effect: members always use mutual TLS")
         return TlsFiles(*files, self._for_peers)
@@ -211,13 +211,13 @@ class Addresses:
         """Record an error unless all members use TLS or none does. Call it after all peer URLs were
         parsed."""
         if self._is_peer_https == {True, False}:
-            self._faults.append("some peer URLs are https and some http: either all members use TLS, or none")
+            self._errors.append("some peer URLs are https and some http: either all members use TLS, or none")
 
     # Parts ---------------------------------------------------------------------------------------------
 
     def _refuse(self, options: Iterable[Option], needed: str) -> None:
         """Refuse restrictions that would restrict nobody."""
-        self._faults += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
+        self._errors += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
 
     def _parsed(self, what: str, text: str) -> tuple[str, ...]:
         """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""
@@ -226,7 +226,7 @@ class Addresses:
             try:
                 address = address_of(part, may_be_https=True)
             except ValueError as error:
-                self._faults.append(f"{what}: {error}")
+                self._errors.append(f"{what}: {error}")
             else:
                 urls.append(f"{'https' if is_https(part) else 'http'}://{address}")
         return tuple(urls)
@@ -239,7 +239,7 @@ class Addresses:
     def _listen(self, name: str, parse: _Parse) -> tuple[str, ...]:
         text = self._values[name]
         if not text.strip(" ,"):
-            self._faults.append(f"--{name} is empty")
+            self._errors.append(f"--{name} is empty")
         return parse(f"--{name}", text)
 
     def _advertised(
@@ -249,13 +249,13 @@ class Addresses:
             return parse(f"--{name}", self._values[name])
         for url in listen:
             if _is_wildcard(url):
-                self._faults.append(f"--{name} must be given, since --{listen_name} {url} is every address")
+                self._errors.append(f"--{name} must be given, since --{listen_name} {url} is every address")
         return listen
 
     def _check_loopback(self, name: str, urls: Iterable[str], why: str) -> None:
         for url in urls:
             if not self._is_insecure and not is_loopback(url):
-                self._faults.append(
+                self._errors.append(
                     f"--{name} {url} is not on loopback: {why}, so whoever reaches this address could read "
                     "and write everything (--insecure allows that)"
                 )

@@ -64,7 +64,7 @@ class Option(NamedTuple):
         return ENV_PREFIX + self.name.upper().replace("-", "_")
 
 
-class Given(NamedTuple):
+class SourcedValue(NamedTuple):
     """The value of a setting."""
 
     text: str
@@ -75,7 +75,7 @@ class Given(NamedTuple):
 class Findings(NamedTuple):
     """What is wrong with the settings, and what is probably a mistake."""
 
-    faults: list[str]
+    errors: list[str]
     warnings: list[str]
 
 
@@ -122,22 +122,22 @@ def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
 
 
 def collect(
-    options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
+    options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], errors: list[str]
 ) -> Mapping[str, str]:
     """Return the text of each setting. Raises ConfigError if one is not text."""
-    file = config_file(arguments, environ, faults)
-    return with_defaults(options, own_settings(options, arguments, environ, file, faults), faults)
+    file = config_file(arguments, environ, errors)
+    return with_defaults(options, own_settings(options, arguments, environ, file, errors), errors)
 
 
 def config_file(
-    arguments: argparse.Namespace, environ: Mapping[str, str], faults: list[str]
+    arguments: argparse.Namespace, environ: Mapping[str, str], errors: list[str]
 ) -> ConfigFile | None:
     """Return the file of --config-file, if there is one."""
     path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
-    return read_file(path, "--config-file", faults) if path else None
+    return read_file(path, "--config-file", errors) if path else None
 
 
-def read_file(path: str, setting: str, faults: list[str]) -> ConfigFile | None:
+def read_file(path: str, setting: str, errors: list[str]) -> ConfigFile | None:
     """Return the file that `setting` names; on an error, record it and return None."""
     source = f"{setting} {path}"
     try:
@@ -145,11 +145,11 @@ def read_file(path: str, setting: str, faults: list[str]) -> ConfigFile | None:
             data = file.read(_FILE_BYTES_MAX + 1)
         if len(data) <= _FILE_BYTES_MAX:
             return ConfigFile(path, source, files.decoded(data))
-        faults.append(f"{source}: too large for a settings file, whose limit is {_FILE_BYTES_MAX >> 20} MiB")
+        errors.append(f"{source}: too large for a settings file, whose limit is {_FILE_BYTES_MAX >> 20} MiB")
     except OSError as error:
-        faults.append(f"{source}: {error.strerror or error}")
+        errors.append(f"{source}: {error.strerror or error}")
     except ValueError as error:
-        faults.append(f"{source}: {error}")
+        errors.append(f"{source}: {error}")
     return None
 
 
@@ -158,11 +158,11 @@ def own_settings(
     arguments: argparse.Namespace,
     environ: Mapping[str, str],
     file: ConfigFile | None,
-    faults: list[str],
+    errors: list[str],
 ) -> dict[str, str]:
     """Return the text of each setting that a flag, one of our variables or the TOML file provides."""
-    from_file = _read_toml(file, options, faults) if file else {}
-    faults += [
+    from_file = _read_toml(file, options, errors) if file else {}
+    errors += [
         f"{name}: this setting was removed, since new features switch on by themselves. What to do: unset it"
         for name in _REMOVED_VARIABLES
         if given(environ, name)
@@ -179,30 +179,30 @@ def own_settings(
 
 
 def with_defaults(
-    options: Sequence[Option], provided: Mapping[str, str], faults: list[str]
+    options: Sequence[Option], provided: Mapping[str, str], errors: list[str]
 ) -> dict[str, str]:
     """Return the text of each setting. Raises ConfigError if one is not text."""
     values = {option.name: provided.get(option.name, option.default) for option in options}
     unfit = [option for option, text in values.items() if not _is_text(text)]
     if unfit:
-        faults += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in unfit]
-        raise ConfigError(faults)
+        errors += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in unfit]
+        raise ConfigError(errors)
     return values
 
 
-def _read_toml(file: ConfigFile, options: Sequence[Option], faults: list[str]) -> dict[str, str]:
+def _read_toml(file: ConfigFile, options: Sequence[Option], errors: list[str]) -> dict[str, str]:
     try:
         content = file.toml()
     except ValueError as error:
-        faults.append(f"{file.source}: not TOML: {error}{_quotes_hint(file.text, str(error))}")
+        errors.append(f"{file.source}: not TOML: {error}{_quotes_hint(file.text, str(error))}")
         return {}
     known = {option.name for option in options}
     values = {}
     for key, value in content.items():
         if key not in known:
-            faults.append(f"{file.source}: no setting is called {key}{did_you_mean(key, known)}")
+            errors.append(f"{file.source}: no setting is called {key}{did_you_mean(key, known)}")
         elif (setting := as_text(value)) is None:
-            faults.append(f"{file.source}: {key} must be a text, a number or a list of texts")
+            errors.append(f"{file.source}: {key} must be a text, a number or a list of texts")
         else:
             values[key] = setting
     return values

@@ -77,48 +77,48 @@ _SUITES_OF_TLS_1_3: Final = (
 """Lists often have these, although neither Go nor Python lets a program choose among them."""
 
 
-def parse_restrictions(values: Mapping[str, str], faults: list[str]) -> tuple[Restrictions, Restrictions]:
+def parse_restrictions(values: Mapping[str, str], errors: list[str]) -> tuple[Restrictions, Restrictions]:
     """Return the restrictions for clients, and those for peers."""
-    common = _of_protocol(values, faults)
+    common = _of_protocol(values, errors)
     clients = common._replace(
         crl=values["client-crl-file"],
-        hosts=_names(values, "client-cert-allowed-hostname", faults),
-        common_names=_names(values, "client-cert-allowed-cn", faults),
+        hosts=_names(values, "client-cert-allowed-hostname", errors),
+        common_names=_names(values, "client-cert-allowed-cn", errors),
     )
     peers = common._replace(
         crl=values["peer-crl-file"],
-        hosts=_names(values, "peer-cert-allowed-hostname", faults),
-        common_names=_names(values, "peer-cert-allowed-cn", faults),
+        hosts=_names(values, "peer-cert-allowed-hostname", errors),
+        common_names=_names(values, "peer-cert-allowed-cn", errors),
     )
     return clients, peers
 
 
-def _of_protocol(values: Mapping[str, str], faults: list[str]) -> Restrictions:
-    lowest = _version(values, "tls-min-version", UNRESTRICTED.min_version, faults)
-    highest = _version(values, "tls-max-version", UNRESTRICTED.max_version, faults)
-    suites = _names(values, "cipher-suites", faults)
+def _of_protocol(values: Mapping[str, str], errors: list[str]) -> Restrictions:
+    lowest = _version(values, "tls-min-version", UNRESTRICTED.min_version, errors)
+    highest = _version(values, "tls-max-version", UNRESTRICTED.max_version, errors)
+    suites = _names(values, "cipher-suites", errors)
     unknown = [suite for suite in suites if suite not in _SUITES and suite not in _SUITES_OF_TLS_1_3]
-    faults += (f"--cipher-suites: {suite!r} is not Go's name of a cipher suite" for suite in unknown)
+    errors += (f"--cipher-suites: {suite!r} is not Go's name of a cipher suite" for suite in unknown)
     ciphers = tuple(_SUITES[suite] for suite in suites if suite in _SUITES)
     if lowest > highest:
-        faults.append("--tls-min-version is above --tls-max-version")
+        errors.append("--tls-min-version is above --tls-max-version")
     elif suites and not ciphers and not unknown:
         lowest = TLSVersion.TLSv1_3
         if lowest > highest:
-            faults.append("--cipher-suites has no suite of TLS 1.2, which is --tls-max-version")
+            errors.append("--cipher-suites has no suite of TLS 1.2, which is --tls-max-version")
     return Restrictions(lowest, highest, ciphers)
 
 
-def _version(values: Mapping[str, str], name: str, default: TLSVersion, faults: list[str]) -> TLSVersion:
+def _version(values: Mapping[str, str], name: str, default: TLSVersion, errors: list[str]) -> TLSVersion:
     text = values[name]
     if text and text.upper() not in _VERSIONS:
-        faults.append(f"--{name} {text!r}: TLS1.2 or TLS1.3")
+        errors.append(f"--{name} {text!r}: TLS1.2 or TLS1.3")
     return _VERSIONS.get(text.upper(), default)
 
 
-def _names(values: Mapping[str, str], name: str, faults: list[str]) -> tuple[str, ...]:
+def _names(values: Mapping[str, str], name: str, errors: list[str]) -> tuple[str, ...]:
     """Only commas separate, since a common name may have spaces."""
     names = tuple(filter(None, map(str.strip, values[name].split(","))))
     if values[name] and not names:
-        faults.append(f"--{name} {values[name]!r} lists nothing")
+        errors.append(f"--{name} {values[name]!r} lists nothing")
     return names

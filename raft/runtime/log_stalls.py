@@ -1,4 +1,4 @@
-"""Detects a disk that hangs. `quorumlog_server.member.loop_watchdog` watches the event loop.
+"""Detects a disk that hangs. `quorumlog_server.member.process` watches the event loop.
 
     healthy --one job takes `stall_ticks`--> stalled --it returns--> healthy
                                                 |

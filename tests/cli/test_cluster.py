@@ -15,7 +15,7 @@ from typing import IO
 
 import pytest
 
-from coordinator.participants import AllowList
+from coordinator.participants.allowed import AllowList
 from quorumlog.initiator import DEFAULT_URLS
 from quorumlog_cli.cluster import operations, probe
 from quorumlog_cli.cluster.launch import labels_of, last_log_lines, launch, serve_command

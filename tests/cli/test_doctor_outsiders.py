@@ -10,8 +10,7 @@ from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_cli.doctor.outsiders import reported_outsiders
-from quorumlog_server.monitoring.metrics import as_text
-from quorumlog_server.monitoring.outsiders import outsider_metrics
+from quorumlog_server.monitoring.metrics import as_text, outsider_metrics
 from raft import OutsiderKind
 from raft.transport.interface import TransportStats
 from tests.cli.observations import MEMBERS, seen

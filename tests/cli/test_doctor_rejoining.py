@@ -8,7 +8,7 @@ from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_server.files import set_aside
-from quorumlog_server.monitoring.aside import STEPS_METRIC, Cause
+from quorumlog_server.monitoring.unready import STEPS_METRIC, Cause
 from tests.cli.observations import MEMBERS, seen
 
 

@@ -8,7 +8,7 @@ from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.facts import Facts, Unserved
 from quorumlog_cli.doctor.workers import reported_unserved
 from quorumlog_server.monitoring.metrics import as_text
-from quorumlog_server.monitoring.workflows import workflow_metrics
+from quorumlog_server.monitoring.transactions import workflow_metrics
 from tests.cli.observations import MEMBERS, seen
 
 

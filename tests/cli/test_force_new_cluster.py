@@ -16,7 +16,7 @@ import pytest
 from kvstore.commands import CommandKind, encode_command
 from kvstore.pb.rpc_pb2 import PutRequest
 from quorumlog_cli.main import main
-from quorumlog_server.backup import new_cluster, space
+from quorumlog_server.backup import new_cluster, restore
 from quorumlog_server.backup.report import BUMP_WITHOUT_CLOCK
 from quorumlog_server.backup.stopped_member import stopped_member
 from quorumlog_server.files.interrupted import unfinished
@@ -102,7 +102,7 @@ def test_the_new_member_has_the_whole_log_and_the_old_data_is_kept(data_dir: Pat
 def test_it_warns_of_a_full_disk_and_continues(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(space, "free_bytes", lambda _: 0)
+    monkeypatch.setattr(restore, "free_bytes", lambda _: 0)
     assert main(["force-new-cluster", "--data-dir", str(data_dir), "--yes", "-o", "json"]) == 0
     said = capsys.readouterr()
     assert "warning: the restored state needs up to" in said.err and json.loads(said.out)["name"] == "n1"

@@ -11,7 +11,7 @@ from kvstore.store import Store
 from kvstore.tasks.space import SpaceLimits
 from quorumlog_cli.cluster import operations, probe
 from quorumlog_cli.main import main
-from quorumlog_server.backup import space
+from quorumlog_server.backup import restore
 from tests.cli.helpers import quorumlog
 from tests.support.kvstore.helpers import fill
 from tests.support.kvstore.value_files import with_value_files
@@ -36,9 +36,9 @@ async def backup(tmp_path):
     ],
 )
 def test_a_restore_is_measured_against_the_disk_and_the_quota(backup, monkeypatch, limits, copies, warning):
-    monkeypatch.setattr(space, "free_bytes", lambda _: 3_000_000)
+    monkeypatch.setattr(restore, "free_bytes", lambda _: 3_000_000)
     with backup.open("rb") as file:
-        found = space.space_warnings(file, str(backup.parent / "not" / "yet"), limits, copies=copies)
+        found = restore.space_warnings(file, str(backup.parent / "not" / "yet"), limits, copies=copies)
         assert file.tell() == 0
     assert [warning in each and "at least 1.0 MB" in each for each in found] == ([True] if warning else [])
 
@@ -51,7 +51,7 @@ def test_a_restore_that_exceeds_the_quota_warns_and_continues(backup, tmp_path):
 
 def test_the_restore_of_a_local_cluster_warns_and_continues(backup, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("QUORUMLOG_CLUSTER_DIR", str(tmp_path / "cluster"))
-    monkeypatch.setattr(space, "free_bytes", lambda _: 2_000_000)
+    monkeypatch.setattr(restore, "free_bytes", lambda _: 2_000_000)
     for name in ("check_ports", "start"):
         monkeypatch.setattr(operations, name, lambda *_: None)
     monkeypatch.setattr(probe, "may_have_key", lambda *_: False)

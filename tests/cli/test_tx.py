@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api import Settings
+from coordinator.api.app import Settings
 from coordinator.operations.repairs import REPAIRS
 from coordinator.scope import UNBOUND
 from coordinator.transaction import Status, Transaction

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from coordinator.api import Settings
+from coordinator.api.app import Settings
 from quorumlog_cli import main as cli
 from quorumlog_cli.commands.tx.options import TOKEN_VARIABLE
 from tests.support.coordinator.queues import queue

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
-from coordinator.participants import Request
+from coordinator.participants.protocol import Request
 from coordinator.storage.workflows import Schedule
 from coordinator.transaction import (
     Branch,

@@ -14,7 +14,7 @@ import pytest
 from coordinator.storage import keys
 from coordinator.transaction import Status
 from kvstore.tasks.auto_compaction import PeriodicPolicy
-from quorumlog_server.member.tasks import TRANSACTIONS_COMPACTION
+from quorumlog_server.member.parts import TRANSACTIONS_COMPACTION
 from tests.coordinator.workflows.worker_requests import DONE, append, begin
 from tests.support import ROOT
 from tests.support.coordinator import world as world_module

@@ -21,11 +21,11 @@ from coordinator.errors import (
 )
 from coordinator.execution import executor, retention
 from coordinator.models.message import CHECK_BACK
-from coordinator.participants import Answer
+from coordinator.participants.protocol import Answer
 from coordinator.storage import digests, encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
-from coordinator.testing.disk import Disk
+from coordinator.testing.cluster import Disk
 from coordinator.transaction import Branch, CallKey, Result, Status, Transaction
 from quorumlog._protocol.identity import Match
 from tests.support.coordinator import world as world_module

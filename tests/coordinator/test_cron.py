@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from coordinator.cron import parse, text_of, turn
+from coordinator.cron import firing, parse, text_of
 
 
 def unix_s(text: str) -> int:
@@ -133,4 +133,4 @@ def test_what_is_no_schedule(cron: str, zone: str, problem: str) -> None:
     ],
 )
 def test_times_that_were_missed(missed: str, now_s: int, begins: int | None, then: int) -> None:
-    assert turn(parse("@every 10m", "UTC"), 0, now_s, missed) == (begins, then)
+    assert firing(parse("@every 10m", "UTC"), 0, now_s, missed) == (begins, then)

@@ -21,9 +21,8 @@ from coordinator.storage.packing import is_packed, pack
 from coordinator.storage.queries import Query
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallStatus, Result, Status
-from coordinator.workflows import Append
 from quorumlog._protocol.entries import Entry
-from quorumlog._protocol.machine import Restart
+from quorumlog._protocol.machine import Append, Restart
 from quorumlog._protocol.state import Run
 from tests.coordinator.samples import TENTH
 from tests.coordinator.workflows.worker_requests import DONE, append, begin, claim, order, poll, renew
@@ -60,9 +59,7 @@ async def scan_for_alerts(world: World) -> None:
         return None
 
     node = world.living
-    await Alerts(
-        node.coordinator.kv, node.coordinator, [Recipient(0, "x")], notify, node.tools.unix_ms
-    ).scan()
+    await Alerts(node.coordinator.kv, node.coordinator, [Recipient(0, "x")], notify, node.deps.unix_ms).scan()
 
 
 async def populate(world: World) -> None:
@@ -436,7 +433,7 @@ async def test_a_stray_entry_does_not_displace_the_right_one():
 async def test_the_expiry_of_a_deleted_tombstone_spares_the_next_transaction_with_its_id():
     async with World() as world:
         await world.client.prepare(tcc(timeout_to_fail_s=3600))
-        world.disk.write(Write(puts={keys.timed_key(keys.FORGET, world.living.tools.unix_ms(), "g"): b""}))
+        world.disk.write(Write(puts={keys.timed_key(keys.FORGET, world.living.deps.unix_ms(), "g"): b""}))
         await asyncio.sleep(11)
         assert (await world.client.get("g")).status is Status.PREPARED
 

@@ -22,7 +22,7 @@ def events_and_duration(read_takes_s: float) -> tuple[list[str], float]:
             world.participants.answers["02/action"] = [Result.TIMEOUT, Result.DONE]
             await world.client.submit(saga())
             await world.finished("g")
-            return world.events, world.nodes[0].tools.clock.monotonic_s()
+            return world.events, world.nodes[0].deps.clock.monotonic_s()
 
     return run_virtually(main())
 

@@ -51,7 +51,7 @@ async def live(
 
 
 def now_s(world: World) -> int:
-    return world.living.coordinator._tools.unix_ms() // 1000
+    return world.living.coordinator._deps.unix_ms() // 1000
 
 
 @pytest.mark.slow

@@ -10,7 +10,8 @@ from coordinator.errors import Conflict, IdTaken, NotFound, Replaced
 from coordinator.storage import journals, workflows
 from coordinator.storage.kv import Change
 from coordinator.transaction import Branch, Options, Result, Status, Transaction
-from coordinator.workflows import Appended, Busy, Claimed, Ended, Taken, Whereabouts, Worker
+from coordinator.workflows.requests import Worker
+from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Location, Taken
 from quorumlog._protocol.state import Run
 from tests.coordinator.workflows.worker_requests import (
     DONE,
@@ -91,7 +92,7 @@ async def test_a_worker_that_cannot_resume_a_workflow_leaves_it_to_others() -> N
         assert await renew(world, "p1", "p2") == [[], ["g"]]
         await append(world, await begin(world, "p2"), attention="no JSON", halt="everywhere")
         assert await renew(world, "p1", "p2", "p3") == [[], [], []]
-        assert world.client.workflows.whereabouts("g") == Whereabouts("shop", "", "operator", state="halted")
+        assert world.client.workflows.location("g") == Location("shop", "", "operator", state="halted")
         await world.client.retry("g", "ada")
         assert (await world.client.get("g")).attention() == ""
         assert await renew(world, "p1", "p2") == [["g"], ["g"]]
@@ -112,7 +113,7 @@ async def test_workflows_beyond_a_limit_wait_for_their_turn() -> None:
         first = [each.transaction.gid for each in found if isinstance(each, Claimed)]
         assert len(first) == 2
         assert await renew(world, "p1", "p2") == [[], []]
-        assert {nodes[0].whereabouts(gid).waits_for for gid in "abcdef" if gid not in first} == {"turn"}
+        assert {nodes[0].location(gid).waits_for for gid in "abcdef" if gid not in first} == {"turn"}
         await asyncio.sleep(4)
         await renew(world, "p2")
         await asyncio.sleep(4)  # p1 is silent, and its workflow keeps its concurrency slot

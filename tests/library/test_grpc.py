@@ -17,7 +17,9 @@ from grpc import StatusCode
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from coordinator.participants import AllowList, Participants, Request
+from coordinator.participants.allowed import AllowList
+from coordinator.participants.client import Participants
+from coordinator.participants.protocol import Request
 from coordinator.transaction import Result
 from kvstore.store import Store
 from quorumlog import (

@@ -17,7 +17,8 @@ import pytest
 from coordinator.api.answers import answer_error
 from coordinator.api.messages import Request
 from coordinator.errors import CoordinatorError
-from coordinator.participants import Answer, protocol
+from coordinator.participants import protocol
+from coordinator.participants.protocol import Answer
 from coordinator.participants.target import parse_url
 from coordinator.storage import keys
 from quorumlog import (
@@ -112,7 +113,7 @@ class Transfers(AsyncExitStack):
     # The banks
 
     def _bank_time(self) -> float:
-        return self.world.node.tools.unix_ms() / 1000 - self.clock_behind_s
+        return self.world.node.deps.unix_ms() / 1000 - self.clock_behind_s
 
     def book(self, bank: str, op: str, _: object, cents: int) -> int:
         if bank in self.refusing and op in ("action", "try"):
@@ -144,7 +145,7 @@ class Transfers(AsyncExitStack):
         target = protocol.compose(request, parse_url(request.url)).decode().split()[1]
         reply = await self.call(request.url, dict(parse_qsl(target.partition("?")[2])), request.payload)
         detail = "" if reply.status == 200 else protocol.reason(reply.status, reply.text)
-        return Answer(protocol.judge(reply.status, reply.text), reply.status, detail, 1, "")
+        return Answer(protocol.classify(reply.status, reply.text), reply.status, detail, 1, "")
 
     # The initiator
 

@@ -67,9 +67,9 @@ def test_it_is_given_back_while_the_member_needs_the_space_itself(disk: Disk) ->
 def test_a_second_state_is_taken_only_where_writes_go_on_beside_it(disk: Disk) -> None:
     reserve = DiskReserve(str(disk.path), RESERVE)
     disk.free_bytes = RESERVE * 5 // 4
-    assert reserve.has_more()
+    assert reserve.has_spare_space()
     disk.free_bytes -= 1
-    assert not reserve.has_more()
+    assert not reserve.has_spare_space()
 
 
 def test_a_shortage_is_remembered_for_a_while(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ def test_a_shortage_is_remembered_for_a_while(disk: Disk, monkeypatch: pytest.Mo
 
 def test_a_reserve_of_nothing_holds_nothing(disk: Disk) -> None:
     reserve = DiskReserve(str(disk.path), 0)
-    assert held_after(disk, reserve, 0) == 0 and reserve.has_more()
+    assert held_after(disk, reserve, 0) == 0 and reserve.has_spare_space()
 
 
 def test_without_fallocate_the_file_is_written(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ import pytest
 from kvstore.client import Client, ClientError
 from kvstore.storage.errors import StateFailed
 from quorumlog_server.files import disk_reserve
-from quorumlog_server.member import full_disk, node
+from quorumlog_server.member import node, out_of_space
 from quorumlog_server.member.member import Member
 from tests.support.members import config_for, running, served
 
@@ -38,9 +38,9 @@ class Disk:
         place.mkdir()
         monkeypatch.setattr(node, "open_provisionally", open_provisionally)
         monkeypatch.setattr(disk_reserve, "free_bytes", lambda _: 0 if self.is_full else 1 << 40)
-        monkeypatch.setattr(full_disk, "_roomy_place", lambda _: str(place))
-        monkeypatch.setattr(full_disk, "_places", lambda: [str(place)])
-        monkeypatch.setattr(full_disk, "POLL_INTERVAL_S", 0.01)
+        monkeypatch.setattr(out_of_space, "_scratch_parent", lambda _: str(place))
+        monkeypatch.setattr(out_of_space, "_temporary_directories", lambda: [str(place)])
+        monkeypatch.setattr(out_of_space, "SPACE_POLL_INTERVAL_S", 0.01)
 
 
 async def test_it_serves_reads_and_resumes_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,7 +81,7 @@ async def test_a_disk_is_full_even_if_the_member_has_freed_its_reserve(
     monkeypatch.setattr(disk_reserve, "free_bytes", lambda _: free_bytes)
     error = StateFailed("state", os.strerror(errno.ENOSPC))
     reserve = disk_reserve.DiskReserve(config.data_dir, 1200)
-    assert full_disk.is_disk_full(error, config.data_dir, reserve) is is_full
+    assert out_of_space.is_disk_full(error, config.data_dir, reserve) is is_full
 
 
 async def test_other_errors_end_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,9 +98,9 @@ async def test_other_errors_end_it(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 def test_what_a_killed_process_has_left_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Disk(tmp_path / "elsewhere", monkeypatch)
-    for name in (f"{full_disk._prefix(str(tmp_path))}x", "quorumlog-1-1-x"):
+    for name in (f"{out_of_space._prefix(str(tmp_path))}x", "quorumlog-1-1-x"):
         (tmp_path / "elsewhere" / name).mkdir()
-    full_disk.remove_left_over(str(tmp_path))
+    out_of_space.remove_left_over(str(tmp_path))
     assert os.listdir(tmp_path / "elsewhere") == ["quorumlog-1-1-x"]
 
 
@@ -108,7 +108,7 @@ def test_there_may_be_no_place_for_temporary_files(tmp_path: Path, monkeypatch: 
     """tests/process/test_read_only_root.py starts a member so."""
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", list)
-    monkeypatch.setattr(full_disk, "_MEMORY", str(tmp_path / "missing"))
-    full_disk.remove_left_over(str(tmp_path))
+    monkeypatch.setattr(out_of_space, "_MEMORY", str(tmp_path / "missing"))
+    out_of_space.remove_left_over(str(tmp_path))
     with pytest.raises(OSError, match="neither in memory nor elsewhere"):
-        full_disk._roomy_place(str(tmp_path))
+        out_of_space._scratch_parent(str(tmp_path))

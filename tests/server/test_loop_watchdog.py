@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_server.member import loop_watchdog
-from quorumlog_server.member.loop_watchdog import LoopWatchdog, queued_for_cpu_s
+from quorumlog_server.member import process
+from quorumlog_server.member.process import LoopWatchdog, queued_for_cpu_s
 
 
 async def test_a_blocked_loop_is_reported_once() -> None:
@@ -60,7 +60,7 @@ def test_time_spent_waiting_for_a_cpu_does_not_count(monkeypatch: pytest.MonkeyP
     watch = LoopWatchdog(5.0, noticed.append)
     for share, expected in ((0.9, []), (0.5, [10.0]), (0.0, [5.0])):
         queued = (100 + share * second for second in range(100))
-        monkeypatch.setattr(loop_watchdog, "queued_for_cpu_s", lambda _, queued=queued: next(queued))
+        monkeypatch.setattr(process, "queued_for_cpu_s", lambda _, queued=queued: next(queued))
         watch._stopped = Looks(watch, [True, *[False] * 40])  # type: ignore[assignment]
         watch._run()
         assert noticed == expected, share

@@ -6,21 +6,19 @@ import asyncio
 from types import SimpleNamespace
 
 from kvstore.pb.command_pb2 import PublishRequest
-from quorumlog_server.member import outdated
+from quorumlog_server.member import parts
 from tests.support.raft.cluster import until
 
 
 async def test_a_member_is_outdated_until_it_publishes_anew(monkeypatch):
-    monkeypatch.setattr(outdated, "POLL_S", 0.001)
+    monkeypatch.setattr(parts, "OUTDATED_POLL_S", 0.001)
     published = {
         1: PublishRequest(),
         2: PublishRequest(journal_format=5),
         3: PublishRequest(journal_format=6),
     }
     found = set()
-    task = asyncio.create_task(
-        outdated.track_outdated(SimpleNamespace(published_members=published.copy), found)
-    )
+    task = asyncio.create_task(parts.track_outdated(SimpleNamespace(published_members=published.copy), found))
     try:
         await until(lambda: found == {1, 2}, "both are found")
         published[2] = published[3]

@@ -20,7 +20,8 @@ from aiohttp.test_utils import RawTestServer
 
 from coordinator.api import app
 from coordinator.attention import alerts
-from coordinator.participants import AllowList, Participants
+from coordinator.participants.allowed import AllowList
+from coordinator.participants.client import Participants
 from coordinator.participants.protocol import Request
 from quorumlog import Coordinator, Message, Saga, Tcc, TransactionError, Workflows, outbox
 from quorumlog_server.coordinator import notices

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog_server.member import tasks
+from quorumlog_server.member import parts
 from quorumlog_server.service_manager import notify
 from tests.support.members import config_for, running
 
@@ -44,7 +44,7 @@ async def told(manager: socket.socket) -> list[str]:
 async def test_a_member_is_ready_once_it_serves_and_not_before(
     manager: socket.socket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    publish = tasks.publish_member
+    publish = parts.publish_member
 
     async def publish_and_look(*arguments: Any, **more: Any) -> None:
         assert await told(manager) == ["STATUS=waiting until a majority of the members runs"]
@@ -52,7 +52,7 @@ async def test_a_member_is_ready_once_it_serves_and_not_before(
         with pytest.raises(BlockingIOError):
             manager.recv(1000)
 
-    monkeypatch.setattr(tasks, "publish_member", publish_and_look)
+    monkeypatch.setattr(parts, "publish_member", publish_and_look)
     config = config_for(tmp_path / "data")
     async with running(config):
         assert await told(manager) == ["READY=1", f"STATUS=serving clients on {config.listen_client_urls[0]}"]

@@ -33,7 +33,7 @@ from quorumlog import (
     verify_call,
 )
 from quorumlog_server.coordinator import reloading
-from quorumlog_server.coordinator.signing_secrets import signing_keys
+from quorumlog_server.coordinator.service import signing_keys
 from raft import ConfigError
 from tests.support.members import config_for, running
 from tests.support.ports import free_port

@@ -25,10 +25,9 @@ from kvstore.storage.leveldb import mark_corrupt
 from quorumlog_cli.commands import serve
 from quorumlog_server.files.disk_reserve import DiskReserve
 from quorumlog_server.member import node, ports
-from quorumlog_server.member.host import Host
 from quorumlog_server.member.member import Member
-from quorumlog_server.member.run import Run
-from quorumlog_server.monitoring.aside import AsideStatus
+from quorumlog_server.member.run import Host, Run
+from quorumlog_server.monitoring.unready import UnreadyStatus
 from quorumlog_server.release import release
 from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved, RaftError
 from raft.storage.errors import CorruptLog
@@ -224,6 +223,6 @@ async def test_a_node_that_ends_during_the_start_gives_the_reason(
     async def spawn_reader(run: Run) -> None:
         run.spawn(read_closed_store(run), "reader")
 
-    run = Run(config_for(tmp_path), Host(), DiskReserve(str(tmp_path), 0), AsideStatus())
+    run = Run(config_for(tmp_path), Host(), DiskReserve(str(tmp_path), 0), UnreadyStatus())
     with pytest.raises(RaftError, match="refuses this member"):
         await run.serve(spawn_reader if is_in_background else read_closed_store)

@@ -16,8 +16,8 @@ from kvstore.commands import CommandKind
 from kvstore.pb import lock_pb2, rpc_pb2
 from ngrpc import ServerContext
 from quorumlog_cli.doctor.acks import diagnose_acks
-from quorumlog_server.member.cluster_view import ClusterView
-from quorumlog_server.monitoring.acks import ack_metrics
+from quorumlog_server.member.backend import ClusterView
+from quorumlog_server.monitoring.metrics import ack_metrics
 from raft import AckPolicy
 from tests.cluster_simulator.world.machine import peer_urls
 from tests.sites.cluster import on_sites, run_sites

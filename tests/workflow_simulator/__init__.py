@@ -7,7 +7,7 @@
     programs.py     generates workflow functions; interpreter.py executes them
     faults.py       crashes, pauses, lost messages, stale nodes, outages, deploys and restores
     loop.py         an event loop with processes, which can be paused and killed
-    cluster.py      the coordinator's nodes, on the store of `coordinator.testing.replicated`
+    cluster.py      the coordinator's nodes, on the store of `tests.support.coordinator.replicated`
     workers.py      the workers and a process with only a client, with their threads and their network
     services.py     what steps act on
     history.py      what has happened; checks.py and replays.py judge it

@@ -6,8 +6,8 @@ from coordinator.api.messages import Request
 from coordinator.api.routes import Routes
 from coordinator.errors import CoordinatorError
 from coordinator.testing.cluster import UNIX_MS
-from coordinator.testing.replicated import ReplicatedCluster, ReplicatedNode
 from quorumlog.http import Reply
+from tests.support.coordinator.replicated import ReplicatedCluster, ReplicatedNode
 from tests.workflow_simulator.loop import Process, now
 
 
@@ -22,7 +22,7 @@ class Cluster(ReplicatedCluster):
 
     def clock_lag_s(self):
         """Return how far the slowest steady clock is behind the loop's clock."""
-        readings = (node.tools.clock.steady.now() for node in self.nodes.values())
+        readings = (node.deps.clock.steady.now() for node in self.nodes.values())
         return max((now() - (reading - UNIX_MS) / 1000 for reading in readings), default=0.0)
 
 

@@ -134,12 +134,12 @@ def unconditional_writes():
 def slots_from_index():
     """A node gives a slot away if its index in memory shows a free one."""
 
-    def together(original, writes):
+    def combined(original, writes):
         queue, *claims = writes
         queue.conditions = {}
         return original([queue, *claims])
 
-    return _wrapped(slots, "together", together)
+    return _wrapped(slots, "combined", combined)
 
 
 @plant("Try")

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from coordinator.storage import keys
-from coordinator.testing.disk import Disk
+from coordinator.testing.cluster import Disk
 from quorumlog._protocol.holds import DIFFERS
 from quorumlog._protocol.machine import EXPIRIES_MAX
 from quorumlog.workflows.journal import connection

@@ -28,8 +28,3 @@ pages        reads all keys, a few megabytes at a time
 sorted_map   where the mirror keeps its keys
 registry     service discovery for participants
 """
-
-from coordinator.storage.etcd.kv import HEARTBEAT_TIMEOUT_S, EtcdKV
-from coordinator.storage.etcd.mirror import MirrorLost
-
-__all__ = ["HEARTBEAT_TIMEOUT_S", "EtcdKV", "MirrorLost"]

@@ -2,21 +2,27 @@
 
 Writes that arrive while a txn is in flight share the next one. `quorumlog._protocol.pacing` decides how long
 that waits for the previous one.
+
+A txn puts the marker, and has a nested txn for each write, so that each has its own conditions.
+
+etcd limits the *width* of a txn: the number of its conditions or its operations, whichever is larger. A
+nested txn may be as wide as the ones around it leave room for. So a write with too many operations still
+fits, and is still atomic, if they are nested once more.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from coordinator.storage.etcd import txns
 from coordinator.storage.etcd.mirror import Mirror, MirrorLost
 from coordinator.storage.keys import MARKER
 from coordinator.storage.kv import Item, KVUnavailable, Receiver, Write
-from kvstore.client import Client, ClientError, Header, TxnResult
+from kvstore.client import Client, ClientError, Compare, Delete, Header, Operation, Put, Txn, TxnResult
 from quorumlog._protocol.pacing import Pacer, Round
 
 TIMEOUT_S: Final = 3.0
@@ -29,6 +35,19 @@ GROUP_WAIT_S_MAX: Final = 0.1
 they time out."""
 PROBE_INTERVAL_S: Final = 1.0
 """How often a process catches up by itself. Otherwise an idle one would not notice that its watch is dead."""
+
+WIDTH_MAX: Final = 128
+"""The default of etcd's --max-txn-ops."""
+GROUP_WRITES_MAX: Final = 31
+"""With the marker, they leave 96 of the width for each write."""
+GROUP_BYTES_MAX: Final = 256 << 10
+"""Far below the 1.5 MiB of etcd's --max-request-bytes. A larger write is sent alone, so that etcd refuses
+none but itself."""
+CHUNK_OPERATIONS: Final = 24
+"""How many operations of a very wide write are nested together. It leaves room for 102 such chunks, or
+conditions."""
+
+PUT_MARKER: Final = Put(MARKER)
 
 
 class _PendingWrite(NamedTuple):
@@ -144,7 +163,7 @@ class EtcdKV:
 
     async def _send_batch(self, batch: Sequence[_PendingWrite], begun: Round) -> None:
         """Send writes in as many concurrent txns as they need."""
-        groups = txns.groups(pending.write for pending in batch)
+        groups = txn_groups(pending.write for pending in batch)
         answered = await asyncio.gather(*(self._send([batch[each] for each in group]) for group in groups))
         self._pacer.end(asyncio.get_running_loop().time(), begun, was_replicated=all(answered))
 
@@ -152,7 +171,7 @@ class EtcdKV:
         """Send one txn, and pass its results to the callers of its writes. Return False after an error."""
         before = self._mirror.revision
         try:
-            txn = txns.txn_of([pending.write for pending in group])
+            txn = txn_of([pending.write for pending in group])
             result = await self._client.txn(txn, timeout_s=TIMEOUT_S)
             await self._reach(result.header, before, result.header.revision, is_write=True)
         except Exception as error:
@@ -198,3 +217,70 @@ def _failure(error: Exception) -> Exception:
     if isinstance(error, KVUnavailable):
         return KVUnavailable(str(error), may_be_applied=error.may_be_applied)
     return error
+
+
+@dataclass(slots=True)
+class _Group:
+    """Writes that share a txn, and so a revision. None changes a key that another compares or changes."""
+
+    positions: list[int] = field(default_factory=list)
+    compared: set[str] = field(default_factory=set)
+    changed: set[str] = field(default_factory=set)
+    size_bytes: int = 0
+
+
+def txn_groups(writes: Iterable[Write]) -> list[list[int]]:
+    """Divide concurrent writes among txns. Return the positions of the writes of each."""
+    alone: list[list[int]] = []
+    shared: list[_Group] = []
+    for position, write in enumerate(writes):
+        if (
+            write.needs_own_revision
+            or write.deleted_ranges
+            or _width(write) > WIDTH_MAX - GROUP_WRITES_MAX - 1
+        ):
+            alone.append([position])
+            continue
+        changed = {*write.puts, *write.deletes}
+        size_bytes = sum(map(len, (*write.conditions, *changed, *write.puts.values())))
+        if not (shared and _fits(shared[-1], write, changed, size_bytes)):
+            shared.append(_Group())
+        group = shared[-1]
+        group.positions.append(position)
+        group.compared.update(write.conditions)
+        group.changed |= changed
+        group.size_bytes += size_bytes
+    return [group.positions for group in shared] + alone
+
+
+def _fits(group: _Group, write: Write, changed: set[str], size_bytes: int) -> bool:
+    return (
+        len(group.positions) < GROUP_WRITES_MAX
+        and group.size_bytes + size_bytes <= GROUP_BYTES_MAX
+        and group.changed.isdisjoint(changed)
+        and group.changed.isdisjoint(write.conditions)
+        and group.compared.isdisjoint(changed)
+    )
+
+
+def _width(write: Write) -> int:
+    return max(len(write.conditions), write.operations)
+
+
+def txn_of(group: Sequence[Write]) -> Txn:
+    """Return the txn of one group. Its first responses are those of the writes."""
+    width_left = WIDTH_MAX - len(group) - 1
+    return Txn(success=(*(_nested(write, width_left) for write in group), PUT_MARKER))
+
+
+def _nested(write: Write, width_left: int) -> Txn:
+    conditions = tuple(Compare("MOD", key, "=", revision) for key, revision in write.conditions.items())
+    operations: tuple[Operation, ...] = (
+        *(Put(key, value) for key, value in write.puts.items()),
+        *(Delete(key) for key in write.deletes),
+        *(Delete(start, end) for start, end in write.deleted_ranges),
+    )
+    if len(operations) > width_left:
+        starts = range(0, len(operations), CHUNK_OPERATIONS)
+        operations = tuple(Txn(success=operations[start : start + CHUNK_OPERATIONS]) for start in starts)
+    return Txn(conditions, operations)

@@ -6,16 +6,16 @@ import asyncio
 import heapq
 import logging
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from itertools import count
+from os.path import commonprefix
 from typing import Final, NamedTuple
 
-from coordinator.storage.etcd.pages import read_pages
-from coordinator.storage.etcd.sorted_map import SortedMap
 from coordinator.storage.keys import PREFIX
-from coordinator.storage.kv import Change, Receiver
-from kvstore.client import Client, ClientError, Header, HistoryCompacted
+from coordinator.storage.kv import Change, Item, Receiver
+from kvstore.client import Client, ClientError, Header, HistoryCompacted, RangeResult, prefix_range
+from kvstore.client.pager import Pager
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +24,60 @@ STALL_S_MIN: Final = 0.5
 STALL_S_MAX: Final = 8.0
 """A watch is replaced if it owes events and sends none for this long, as at a member that is frozen. The time
 doubles while that does not help: etcd may need long to find the events for a watch that is far behind."""
+
+PAGE_KEYS: Final = 2_000
+PAGE_BYTES: Final = 2 << 20
+"""The size that a page should have. It is in memory several times while it is decoded."""
+PAGE_BYTES_MAX: Final = 8 << 20
+"""A larger page is refused before it is received, unless it has only one key."""
+PAGE_TIMEOUT_S: Final = 60.0
+"""A page that will be refused may have hundreds of megabytes."""
+
+CACHE_KIB: Final = 64 << 10
+"""Enough for some 50,000 small transactions. Most reads are of the latest ones."""
+
+
+class SortedMap:
+    """Keys in order, with their values and revisions, in a bounded amount of memory.
+
+    They are in a temporary database of SQLite. What does not fit into its cache goes to a file that has no
+    name, and so ends with the process. All methods raise sqlite3.Error if that file cannot be written.
+    """
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("", isolation_level=None)
+        self._database.executescript(
+            f"""
+            PRAGMA journal_mode = OFF;
+            PRAGMA cache_size = -{CACHE_KIB};
+            CREATE TABLE items (key TEXT PRIMARY KEY, value BLOB, revision INTEGER);
+            BEGIN; -- and never commit: nothing has to be durable
+            """
+        )
+
+    def close(self) -> None:
+        self._database.close()
+
+    def get(self, key: str) -> Item | None:
+        row = self._database.execute("SELECT * FROM items WHERE key = ?", (key,)).fetchone()
+        return None if row is None else Item(*row)
+
+    def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
+        """As in `coordinator.storage.kv.KV`."""
+        query = (
+            "SELECT * FROM items WHERE key >= ? AND key < ? ORDER BY key DESC LIMIT ?"
+            if backwards
+            else "SELECT * FROM items WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
+        )
+        return [*map(Item._make, self._database.execute(query, (start, end, limit or -1)))]
+
+    def apply(self, changes: Iterable[Change]) -> None:
+        execute = self._database.execute
+        for change in changes:
+            if change.value is None:
+                execute("DELETE FROM items WHERE key = ?", (change.key,))
+            else:
+                execute("REPLACE INTO items VALUES (?, ?, ?)", change)
 
 
 class MirrorLost(Exception):
@@ -189,3 +243,34 @@ class Mirror:
         while self._waiters and self._waiters[0][0] <= revision:
             if not (reached := heapq.heappop(self._waiters)[2]).done():
                 reached.set_result(None)
+
+
+async def read_pages(client: Client, revision: int) -> AsyncGenerator[RangeResult, None]:
+    """Yield the coordinator's keys as of a revision. Raises ClientError.
+
+    For each page, etcd counts all keys up to the end of the range, which would make loading quadratic. So a
+    request covers only the prefix that the keys of the last page have in common. When that is exhausted, it
+    is shortened.
+    """
+    within = PREFIX.encode()
+    limit = PAGE_KEYS
+    async with client.elsewhere(client.endpoints, response_bytes_max=PAGE_BYTES_MAX) as bounded:
+
+        async def read_range(key: bytes, range_end: bytes, *, limit: int, revision: int) -> RangeResult:
+            reader = bounded if limit > 1 else client
+            return await reader.range(
+                key, range_end, limit=limit, revision=revision, timeout_s=PAGE_TIMEOUT_S
+            )
+
+        pager = Pager(read_range, *prefix_range(within), revision=revision, page_bytes=PAGE_BYTES)
+        while True:
+            page = await pager.read(limit)
+            yield page
+            if pager.has_more:
+                limit = min(2 * len(page), PAGE_KEYS)  # a few small values say little about the next ones
+                within = commonprefix([page.kvs[0].key, page.kvs[-1].key]) or within  # noqa: RUF071
+            elif len(within) > len(PREFIX):
+                pager.key, within = pager.range_end, within[:-1]
+            else:
+                return
+            _, pager.range_end = prefix_range(within)

@@ -10,21 +10,22 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
+from quorumlog._text.typos import did_you_mean
 from quorumlog._text.words import unquoted
 from quorumlog_server.environment import BYTE_ORDER_MARK, given
 from quorumlog_server.files.etcd_data import check_left_behind
 from quorumlog_server.migrations import MARKER_NAME, has_member, ignores_variables
 from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, variable_of
-from quorumlog_server.settings.etcd.yaml_file import is_yaml, read_yaml
 from quorumlog_server.settings.sources import (
     SWITCH_VALUES,
     ConfigFile,
     Findings,
-    Given,
     Option,
+    SourcedValue,
+    as_text,
     config_file,
     own_settings,
     read_file,
@@ -33,6 +34,39 @@ from quorumlog_server.settings.sources import (
 
 _CONFIG_FILE: Final = "config-file"
 _MANUAL: Final = "`quorumlog manual etcd-settings`"
+
+_BEGINNING: Final = re.compile(r"(?:[ \t\r]*(?:#.*)?\n)*[ \t]*(?:---|\{|[\w-]+:\s)")
+_TLS_KEYS: Final = (
+    "cert-file",
+    "key-file",
+    "client-cert-file",
+    "client-key-file",
+    "client-cert-auth",
+    "trusted-ca-file",
+    "auto-tls",
+)
+_SECTIONS: Final = {
+    "client-transport-security": {
+        **{key: key for key in _TLS_KEYS},
+        "allowed-cn": "client-cert-allowed-cn",
+        "allowed-hostname": "client-cert-allowed-hostname",
+        "skip-client-san-verification": "",
+    },
+    "peer-transport-security": {
+        **{key: f"peer-{key}" for key in _TLS_KEYS},
+        "allowed-cn": "peer-cert-allowed-cn",
+        "allowed-hostname": "peer-cert-allowed-hostname",
+        "skip-client-san-verification": "peer-skip-client-san-verification",
+    },
+}
+"""The flag for each key of each section; "" for a key that has no effect."""
+_DURATIONS: Final = (
+    "watch-progress-notify-interval",
+    "corrupt-check-time",
+    "grpc-keepalive-interval",
+    "grpc-keepalive-timeout",
+)
+"""The file has these as a number of nanoseconds."""
 
 
 class Settings(NamedTuple):
@@ -43,11 +77,11 @@ class Settings(NamedTuple):
     without_effect: Sequence[str]
     """A line for the log about each setting of etcd that has no meaning here."""
 
-    def explained(self, fault: str) -> str:
+    def explained(self, error: str) -> str:
         """Add to an error about flags which variables or keys stand for them."""
-        names = dict.fromkeys(re.findall(r"--([a-z][a-z-]*)", fault))
+        names = dict.fromkeys(re.findall(r"--([a-z][a-z-]*)", error))
         found = [f"--{name} is {self.sources[name]}" for name in names if name in self.sources]
-        return f"{fault} ({', '.join(found)})" if found else fault
+        return f"{error} ({', '.join(found)})" if found else error
 
 
 def add_etcd_flags(parser: argparse.ArgumentParser, options: Iterable[Option]) -> None:
@@ -70,17 +104,20 @@ def collect_with_etcd(
 ) -> Settings:
     """Return the settings. Raises ConfigError if one is not text."""
     names = {option.name for option in options}
-    file = config_file(arguments, environ, findings.faults)
+    file = config_file(arguments, environ, findings.errors)
     yaml_file = file if file and is_yaml(file) else None
-    own = own_settings(options, arguments, environ, None if yaml_file else file, findings.faults)
+    own = own_settings(options, arguments, environ, None if yaml_file else file, findings.errors)
     variables = _variables(environ)
     if yaml_file:
         etcd = _from_file(yaml_file, variables, names, findings)
     else:
         etcd = _from_environment(variables, own, names, findings)
     flags = {name: getattr(arguments, name.replace("-", "_"), None) for name in FLAGS if name not in names}
-    layers = [etcd, {name: Given(text, f"--{name}") for name, text in flags.items() if text is not None}]
-    implemented, without_effect = _treat(layers, findings.faults)
+    layers = [
+        etcd,
+        {name: SourcedValue(text, f"--{name}") for name, text in flags.items() if text is not None},
+    ]
+    implemented, without_effect = _treat(layers, findings.errors)
     for name in [name for name in own if name in implemented]:
         overridden = implemented.pop(name)
         if overridden.text != own[name]:
@@ -90,7 +127,7 @@ def collect_with_etcd(
     verbatim = {option.name for option in options if option.is_verbatim}
     texts = {name: text if name in verbatim else unquoted(text) for name, (text, _) in implemented.items()}
     sources = {name: source for name, (_, source) in implemented.items()}
-    return Settings(with_defaults(options, texts | own, findings.faults), sources, without_effect)
+    return Settings(with_defaults(options, texts | own, findings.errors), sources, without_effect)
 
 
 def data_dir_of(values: Mapping[str, str]) -> str:
@@ -98,28 +135,30 @@ def data_dir_of(values: Mapping[str, str]) -> str:
     return values.get("data-dir") or f"{values.get('name', 'default')}.quorumlog"
 
 
-def _variables(environ: Mapping[str, str]) -> dict[str, Given]:
+def _variables(environ: Mapping[str, str]) -> dict[str, SourcedValue]:
     """Return the variables that name a flag. Others are not etcd's: Kubernetes sets ETCD_PORT, for one."""
     environ = {name.removeprefix(BYTE_ORDER_MARK): text for name, text in environ.items()}
     texts = {name: given(environ, variable_of(name)) for name in (_CONFIG_FILE, *FLAGS)}
-    return {name: Given(text, variable_of(name)) for name, text in texts.items() if text and unquoted(text)}
+    return {
+        name: SourcedValue(text, variable_of(name)) for name, text in texts.items() if text and unquoted(text)
+    }
 
 
 def _from_file(
-    file: ConfigFile, variables: Mapping[str, Given], names: Collection[str], findings: Findings
-) -> dict[str, Given]:
+    file: ConfigFile, variables: Mapping[str, SourcedValue], names: Collection[str], findings: Findings
+) -> dict[str, SourcedValue]:
     if variables:
         findings.warnings.append(f"{_listed(variables)}: ignored, as in etcd, because {file.path} is given")
     return read_yaml(file, names, findings)
 
 
 def _from_environment(
-    variables: Mapping[str, Given], own: Mapping[str, str], names: Collection[str], findings: Findings
-) -> dict[str, Given]:
+    variables: Mapping[str, SourcedValue], own: Mapping[str, str], names: Collection[str], findings: Findings
+) -> dict[str, SourcedValue]:
     """Return the settings that the variables give, unless this member ignores them."""
     settings, found = dict(variables), Findings([], [])
     if path := settings.pop(_CONFIG_FILE, None):
-        file = read_file(unquoted(path.text), path.source, found.faults)
+        file = read_file(unquoted(path.text), path.source, found.errors)
         settings = _from_file(file, settings, names, found) if file else {}
     without = data_dir_of(own)
     followed = data_dir_of({name: text for name, (text, _) in settings.items()} | dict(own))
@@ -130,22 +169,24 @@ def _from_environment(
             f"them. To use them, create the file {os.path.join(without, MARKER_NAME)}: see {_MANUAL}"
         )
         if is_moved and has_member(followed) and not ignores_variables(followed):
-            findings.faults.append(
+            findings.errors.append(
                 f"{without} has a member that ignores etcd's variables, but they name another, in "
                 f"{followed}. What to do: choose one with --data-dir"
             )
         return {}
     if is_moved:
         found.warnings.append(f"etcd's variables name {followed}, so the member in {without} is not started")
-    findings.faults.extend(found.faults)
+    findings.errors.extend(found.errors)
     findings.warnings.extend(found.warnings)
     return settings
 
 
-def _treat(layers: Iterable[Mapping[str, Given]], faults: list[str]) -> tuple[dict[str, Given], list[str]]:
+def _treat(
+    layers: Iterable[Mapping[str, SourcedValue]], errors: list[str]
+) -> tuple[dict[str, SourcedValue], list[str]]:
     """Return the implemented settings under our names, and a line about each that has no effect. A later
     layer overrides an earlier one."""
-    settings: dict[str, Given] = {}
+    settings: dict[str, SourcedValue] = {}
     for layer in layers:
         aliases = {getattr(FLAGS.get(name), "alias_of", "") or name: one for name, one in layer.items()}
         settings |= aliases | {name: one for name, one in layer.items() if name in aliases}
@@ -160,9 +201,79 @@ def _treat(layers: Iterable[Mapping[str, Given]], faults: list[str]) -> tuple[di
         elif not word or (SWITCH_VALUES.get(word) if treatment.is_switch else word) in treatment.harmless:
             without_effect.append(f"{setting.source} has no effect with this value")
         else:
-            faults.append(f"{setting.source} is not supported: {treatment.alternative}")
+            errors.append(f"{setting.source} is not supported: {treatment.alternative}")
     return implemented, without_effect
 
 
-def _listed(variables: Mapping[str, Given]) -> str:
+def _listed(variables: Mapping[str, SourcedValue]) -> str:
     return ", ".join(sorted(source for _, source in variables.values()))
+
+
+def is_yaml(file: ConfigFile) -> bool:
+    """Return whether a file is meant to be etcd's rather than ours."""
+    return not file.is_toml() and (file.path.endswith((".yml", ".yaml")) or bool(_BEGINNING.match(file.text)))
+
+
+def read_yaml(file: ConfigFile, own_names: Collection[str], findings: Findings) -> dict[str, SourcedValue]:
+    """Return the settings by the names of their flags. The file may also have ours, `own_names`."""
+    import yaml  # imported late: it takes 20 ms
+
+    try:
+        content = yaml.safe_load(file.text)
+    except (yaml.YAMLError, ValueError, RecursionError) as error:
+        mark = getattr(error, "problem_mark", None)
+        place = f": {getattr(error, 'problem', '')} (at line {mark.line + 1})" if mark else ""
+        findings.errors.append(f"{file.source}: not YAML{place}")
+        return {}
+    if not isinstance(content, dict | None):
+        findings.errors.append(f"{file.source}: not a mapping of settings")
+        return {}
+    settings = {}
+    for key, flag, value in _entries(file, content or {}, own_names, findings):
+        if type(value) is int and flag.removeprefix("experimental-") in _DURATIONS:
+            value = f"{value / 1e9:.9f}s"
+        text = as_text(value)
+        if text is None:
+            findings.errors.append(f"{file.source}: {key} must be a text, a number or a list of texts")
+        elif text:
+            settings[flag] = SourcedValue(text, f"{key} in {file.path}")
+    return settings
+
+
+def _entries(
+    file: ConfigFile, content: dict[Any, Any], own_names: Collection[str], findings: Findings
+) -> Iterator[tuple[str, str, Any]]:
+    """Yield the key, the flag and the value of each setting that has a value."""
+    for key, value in _with_values(content):
+        if key in FLAGS or key in own_names:
+            yield key, key, value
+        elif key not in _SECTIONS:
+            _report_unknown(file, key, findings)
+        elif not isinstance(value, dict):
+            findings.errors.append(f"{file.source}: {key} must be a mapping")
+        else:
+            flags = _SECTIONS[key]
+            for inner, inner_value in _with_values(value):
+                if flags.get(inner):
+                    yield f"{key}.{inner}", flags[inner], inner_value
+                elif inner in flags:
+                    findings.warnings.append(f"{key}.{inner} in {file.path} has no effect")
+                else:
+                    hint = did_you_mean(inner, flags)
+                    findings.errors.append(f"{file.source}: {key} has no setting {inner}{hint}")
+
+
+def _with_values(mapping: dict[Any, Any]) -> Iterator[tuple[str, Any]]:
+    return ((str(key), value) for key, value in mapping.items() if value is not None)
+
+
+def _report_unknown(file: ConfigFile, key: str, findings: Findings) -> None:
+    """etcd skips unknown keys, so real files have some of older versions. Refuse only what may be a typo in a
+    setting that matters."""
+    import difflib  # imported late: it takes 5 ms
+
+    nearest = difflib.get_close_matches(key.lower(), [*FLAGS, *_SECTIONS], n=1, cutoff=0.8)
+    if nearest and not isinstance(FLAGS.get(nearest[0], Implemented()), NoEffect):
+        findings.errors.append(f"{file.source}: no setting is called {key}: did you mean '{nearest[0]}'?")
+    else:
+        findings.warnings.append(f"{key} in {file.path} is unknown, and has no effect")

@@ -7,10 +7,9 @@ import asyncio
 import math
 from functools import cache
 
-from quorumlog_server.member.aside import SteppedAside
-from quorumlog_server.member.host import Host
 from quorumlog_server.member.member import Member
-from quorumlog_server.member.run import STOP_S_MAX
+from quorumlog_server.member.out_of_space import SteppedAside
+from quorumlog_server.member.run import STOP_S_MAX, Host
 from quorumlog_server.settings.flags import add_options, load
 from raft.testing.world.event_loop import VirtualStagingWorker
 from tests.cluster_simulator.world.disk import Disk, DiskWorker

@@ -35,7 +35,7 @@ from tests.cluster_simulator.world.loop import PROCESS, Task
 
 UNIX_S = 1_800_000_000
 PACKAGES = ("ngrpc", "raft", "kvstore", "coordinator", "quorumlog")
-IMPORTED_LATE = "quorumlog_server.member.backend", "quorumlog_server.member.cluster_view"
+IMPORTED_LATE = ("quorumlog_server.member.backend",)
 
 KEPT_IN_SETS = (
     "coordinator.participants.connections._Connection",

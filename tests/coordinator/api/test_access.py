@@ -8,8 +8,7 @@ from dataclasses import replace
 import pytest
 from aiohttp.test_utils import TestClient
 
-from coordinator.api import read_tokens
-from coordinator.api.access import Access, Role
+from coordinator.api.access import Access, Role, read_tokens
 from coordinator.api.messages import Request
 from coordinator.errors import Forbidden
 from tests.coordinator.samples import SAGA

@@ -6,12 +6,13 @@ import asyncio
 
 import pytest
 
-from coordinator.api import audit, read_tokens
-from coordinator.api.service_view import HIDDEN_REASON
+from coordinator.api import audit
+from coordinator.api.access import read_tokens
+from coordinator.api.views import HIDDEN_REASON
+from coordinator.execution.removals import removal_write
 from coordinator.scope import Scope
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import Write
-from coordinator.storage.removal import removal_write
 from coordinator.transaction import Result
 from tests.support.coordinator.guarded import Api
 from tests.support.coordinator.world import World, virtually

@@ -7,8 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.api import build_server
-from coordinator.api.app import api_routes
+from coordinator.api.app import api_routes, build_server
 from coordinator.api.messages import Request
 from coordinator.errors import NoTokenFile
 from tests.support.coordinator.guarded import TOKENS

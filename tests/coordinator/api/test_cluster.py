@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from coordinator.api import Settings, build_server
+from coordinator.api.app import Settings, build_server
 from coordinator.api.messages import Request
 from coordinator.cluster import Cluster
 from coordinator.errors import BadRequest, Unavailable

@@ -14,7 +14,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 from dtmcli import msg, saga, utils
 
-from coordinator.api import read_tokens
+from coordinator.api.access import read_tokens
 from kvstore.store import Store
 from tests.support.coordinator.real import (
     Called,

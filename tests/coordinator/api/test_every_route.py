@@ -16,12 +16,11 @@ import pytest
 from coordinator.api.access import Role
 from coordinator.api.app import api_routes
 from coordinator.api.messages import Request
-from coordinator.api.routes import Route, Routes
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Routes, Rule
 from coordinator.api.workers import _COMMANDS
+from coordinator.execution.removals import removal_write
 from coordinator.operations.repairs import REPAIRS
 from coordinator.storage import keys, records, workflows
-from coordinator.storage.removal import removal_write
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import CallStatus, Result
 from tests.support.coordinator.guarded import TOKENS, Api

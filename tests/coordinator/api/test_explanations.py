@@ -6,12 +6,12 @@ import pytest
 
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Branch, Call, CallKey, CallStatus, Result, Status, Transaction
-from coordinator.workflows import Whereabouts
+from coordinator.workflows.responses import Location
 from quorumlog._protocol import holds
 from tests.support.coordinator.idle import FAILING, pause, store, submitted
 
-SHOP = Whereabouts("shop", "7-ab")
-NOWHERE = Whereabouts("shop", "")
+SHOP = Location("shop", "7-ab")
+NOWHERE = Location("shop", "")
 HALTED = NOWHERE._replace(state=RunState.HALTED)
 
 
@@ -179,7 +179,7 @@ FAILS = "02/action, {}: 6 failures in a row, the last one: OSError"
     ],
 )
 async def test_workflows(show, coordinator, where, attention, follows, advice) -> None:
-    coordinator.whereabouts, coordinator.attention = lambda _: where, lambda _: attention
+    coordinator.location, coordinator.attention = lambda _: where, lambda _: attention
     told = (await show(saga({})))["explanation"]
     assert follows in told["next"] and advice in told["who_acts"] + told["what_to_do"]
     assert not (advice == "as the reason" and told["what_to_do"])

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.messages import Request, Response
-from coordinator.api.routes import Route, Routes, WrongMethod
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Routes, Rule, WrongMethod
 from coordinator.errors import NotFound
 
 

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from coordinator.api import Settings, build_server
+from coordinator.api.app import Settings, build_server
 from coordinator.api.messages import Request, Response
 from coordinator.api.server import Server
 from tests.support.coordinator.world import World

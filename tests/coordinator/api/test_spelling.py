@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api import spelling
 from coordinator.api.fields import Fields
-from coordinator.api.lint import lint
-from coordinator.participants import AllowList
+from coordinator.api.lint import DTM_FIELDS, lint, misspelt_fields
+from coordinator.participants.allowed import AllowList
 from tests.support.coordinator import guarded
 from tests.support.coordinator.guarded import Api
 from tests.support.coordinator.world import World, virtually
@@ -38,14 +37,14 @@ def warning(typed: str, meant: str) -> str:
     ],
 )
 def test_only_what_resembles_a_field_gets_a_warning(fields, warnings) -> None:
-    assert spelling.misspelt_fields(Fields(SAGA | fields, "")) == warnings
+    assert misspelt_fields(Fields(SAGA | fields, "")) == warnings
 
 
 def test_no_documented_field_gets_a_warning() -> None:
     api = json.loads((Path(__file__).parents[3] / "docs/reference/coordinator.openapi.json").read_text())
     schemas = api["components"]["schemas"].values()
     [transaction, *_] = (each for each in schemas if "wait_result" in each.get("properties", {}))
-    assert transaction["properties"].keys() <= spelling.DTM_FIELDS
+    assert transaction["properties"].keys() <= DTM_FIELDS
 
 
 @virtually

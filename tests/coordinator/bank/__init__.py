@@ -3,7 +3,7 @@
     ledger      one bank: accounts, and all moves of money, behind the barrier of `quorumlog`
     transfers   random transactions between banks
     audit       the rules that must hold at the end
-    cluster     nodes on the store of `coordinator.testing.replicated`, which can be frozen
+    cluster     nodes on the store of `tests.support.coordinator.replicated`, which can be frozen
     network     the connection to the banks: requests arrive late, twice or never
     simulation  one seed: load with faults, then a time without faults, then the audit, then a restore
 

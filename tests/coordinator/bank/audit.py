@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple
 
-from coordinator.execution.executor_registry import ExecutorRegistry
+from coordinator.execution.membership import ExecutorRegistry
 from coordinator.storage.encoding import decode
 from coordinator.storage.keys import REGISTRY, attempt_key, gid_of
 from coordinator.storage.kv import Item, Write

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from random import Random
 
-from coordinator.participants import Answer, Request
+from coordinator.participants.protocol import Answer, Request
 from coordinator.storage.keys import REGISTRY, STATE_END
 from coordinator.storage.kv import Item, KVUnavailable, Write
-from coordinator.testing.replicated import ReplicatedCluster, ReplicatedNode
 from tests.coordinator.bank.network import Network
+from tests.support.coordinator.replicated import ReplicatedCluster, ReplicatedNode
 
 
 class Node(ReplicatedNode):
@@ -18,7 +18,7 @@ class Node(ReplicatedNode):
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         super().__init__(cluster, name)
-        self._slots = self.tools.admission._free
+        self._slots = self.deps.admission._free
         self.awake = asyncio.Event()
         self.awake.set()
         self.freezes: asyncio.Future[None] | None = None
@@ -30,7 +30,7 @@ class Node(ReplicatedNode):
 
     def still_held(self) -> dict[str, int]:
         """Count what it holds for transactions, by the kind of resource (design/coordinator.md)."""
-        admission, executor = self.tools.admission, self.coordinator._executor
+        admission, executor = self.deps.admission, self.coordinator._executor
         routes = admission._routes.values()
         counts = {
             "runners": len(executor._runners),

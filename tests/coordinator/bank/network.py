@@ -7,8 +7,7 @@ import sqlite3
 from random import Random
 from urllib.parse import urlsplit
 
-from coordinator.participants import Answer, Request
-from coordinator.participants.protocol import judge
+from coordinator.participants.protocol import Answer, Request, classify
 from coordinator.transaction import Result
 from tests.coordinator.bank import ledger
 from tests.coordinator.bank.audit import Sent
@@ -51,7 +50,7 @@ class Network:
                 status, text = await answer
         except TimeoutError:
             return Answer(Result.TIMEOUT, None, "no answer in time", int(request.timeout_s * 1000), "")
-        result = Result.UNREACHABLE if not status else judge(status, text)
+        result = Result.UNREACHABLE if not status else classify(status, text)
         if result is Result.DONE and request.op == "action":
             self.done_at.setdefault((request.gid, request.branch_id), len(self.calls))
         return Answer(result, status or None, text, 10, "")

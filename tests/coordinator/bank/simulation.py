@@ -16,7 +16,7 @@ from coordinator.api.bodies import read_transaction
 from coordinator.api.fields import Fields
 from coordinator.coordinator import Coordinator
 from coordinator.errors import Conflict, NotFound, Unavailable, Unreadable
-from coordinator.participants import Request
+from coordinator.participants.protocol import Request
 from coordinator.storage import keys
 from coordinator.transaction import Attempt, Branch, CallKey, Result, Status, Transaction
 from quorumlog import Refused
@@ -267,7 +267,7 @@ class Simulation:
             yield str(error)
             return
         outcomes = {one.gid: _outcome(one, await coordinator.timeline(one.gid)) for one in found}
-        in_turn = {one.gid for one in found if not one.options.concurrent}
+        round_robin = {one.gid for one in found if not one.options.concurrent}
         for problem in self._check_answers(found):
             yield problem
         for failed in (one for one in found if one.status is Status.FAILED and one.may_be_committed):
@@ -278,7 +278,7 @@ class Simulation:
             *audit.check(self.orders, outcomes, self._effects()),
             *audit.check_calls(self.network.calls),
             *audit.check_order(self.network.calls),
-            *audit.check_steps(self.network.calls, self.network.done_at, in_turn),
+            *audit.check_steps(self.network.calls, self.network.done_at, round_robin),
             *audit.check_writes(self.cluster.log, self.cluster.unheard, set(self.network.calls)),
         ):
             yield problem

@@ -10,7 +10,7 @@ from coordinator.coordinator import Coordinator
 from coordinator.execution.runner import Runner
 from coordinator.models import saga
 from coordinator.operations import repairs, restore
-from coordinator.participants import Slot
+from coordinator.participants.admission import Slot
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import CallStatus, Effects
@@ -47,7 +47,7 @@ def hurry_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the calls of write-ahead intents together with the calls before them."""
 
     async def begin_intents(self, transaction) -> None:
-        if self._tools.clock.now() < self._write_by:
+        if self._deps.clock.now() < self._write_by:
             slots = self._admit(transaction, self._intents)
             self._intents = [key for key in self._intents if key not in slots]
             self._calls.begin(transaction, slots)

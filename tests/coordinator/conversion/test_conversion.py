@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
-from coordinator.workflows import Worker
+from coordinator.workflows.requests import Worker
 from tests.coordinator.conversion.programs import SCRIPTS, Programs
 from tests.coordinator.conversion.stage import GID, Stage, Surroundings, now_ms, staged
 from tests.support.virtual_loop import run_virtually

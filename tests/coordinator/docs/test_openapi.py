@@ -19,7 +19,7 @@ from coordinator.api.app import api_routes
 from coordinator.api.messages import Request
 from coordinator.api.searches import FILTERS
 from coordinator.transaction import Attempt, Result
-from coordinator.workflows import Whereabouts
+from coordinator.workflows.responses import Location
 from tests.coordinator.samples import DEGRADED, FULL
 from tests.support.coordinator.idle import FAILING, idle_coordinator
 from tests.support.coordinator.openapi import API, OTHER_NAMES, mismatches_of_response, resolved
@@ -44,7 +44,7 @@ async def test_it_has_every_field() -> None:
     attempt = Attempt(1, "01", "action", "n1", 1, 1, 1, Result.DONE)
     async with idle_coordinator() as coordinator:
         coordinator.waits_for = lambda _: FAILING
-        coordinator.whereabouts = lambda _: Whereabouts("shop", "p1")
+        coordinator.location = lambda _: Location("shop", "p1")
         details = views.details(FULL, [attempt], coordinator, with_payloads=True)
         explanation = details["explanation"]
         explanation["compensations"] = explanation["left_standing"] = explanation["steps"]

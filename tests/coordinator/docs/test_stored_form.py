@@ -6,9 +6,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from coordinator.execution.removals import removal_write
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.records import Stored
-from coordinator.storage.removal import removal_write
 from coordinator.transaction import (
     Attempt,
     Result,

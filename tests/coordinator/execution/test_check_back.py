@@ -9,7 +9,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from coordinator.participants import AllowList, Answer, Participants, connections
+from coordinator.participants import connections
+from coordinator.participants.allowed import AllowList
+from coordinator.participants.client import Participants
+from coordinator.participants.protocol import Answer
 from coordinator.transaction import CallKey, Result, Status
 from quorumlog._protocol.answers import NEVER_CAME
 from tests.support.coordinator.world import World, saga, virtually

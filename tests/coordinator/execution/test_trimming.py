@@ -11,10 +11,10 @@ import pytest
 from coordinator.coordinator import Coordinator
 from coordinator.dependencies import ID_RETENTION_S
 from coordinator.errors import Conflict
+from coordinator.execution.removals import removal_write
 from coordinator.storage import digests, encoding, journals, keys, records, tombstones, workflows
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.records import Stored
-from coordinator.storage.removal import removal_write
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.transaction import Call, CallKey, Status, Transaction
 from tests.support.coordinator.world import RETENTION_S, Node, World, saga, tcc, tcc_branch, virtually
@@ -36,7 +36,7 @@ class OnEtcd(Node):
     def __init__(self, world: World) -> None:
         super().__init__(world, "n1")
         self.coordinator = Coordinator(
-            replace(self.tools, delete_range=self.delete_range),
+            replace(self.deps, delete_range=self.delete_range),
             cluster=world.cluster,
             is_leader=lambda: True,
             retention_s=RETENTION_S,

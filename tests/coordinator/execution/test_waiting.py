@@ -25,7 +25,7 @@ def make_slow(world: World, host: str, takes_s: float) -> None:
                 await asyncio.sleep(takes_s)
             return await call(request)
 
-        node.tools.participants.call = call_slowly
+        node.deps.participants.call = call_slowly
 
 
 @pytest.mark.parametrize("outage_s", range(6, 17, 2))
@@ -44,7 +44,7 @@ async def test_sagas_that_time_out_in_a_wait_queue_leak_no_slot(outage_s: int) -
             await world.finished(f"g{number}", 120)
         await world.client.submit(saga("new"))
         assert (await world.finished("new", 60)).status is Status.SUCCEED
-        assert not any(each.running or each.waiting for each in world.nodes[0].tools.admission.participants())
+        assert not any(each.running or each.waiting for each in world.nodes[0].deps.admission.participants())
 
 
 @virtually
@@ -111,7 +111,7 @@ async def test_no_write_changes_more_keys_than_etcd_allows() -> None:
 
         node.write = count
         for _ in range(100):
-            [slot] = node.tools.admission.admit("", ["http://a.example/do"])
+            [slot] = node.deps.admission.admit("", ["http://a.example/do"])
             slot.release()
         transaction = saga(steps=300, concurrent=True, passes_results=True, orders={299: tuple(range(299))})
         needed = [{"$result": f"{step:02d}"} for step in range(1, 300)]

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.participants import Answer
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
+from coordinator.participants.protocol import Answer
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.transaction import Branch, Result, Status
@@ -110,7 +110,7 @@ async def test_intents_are_written_again_after_a_circuit_breaker_opens() -> None
     urls = ["http://a.example/", "http://b.example/"]
     async with World(nodes=2) as world:
         await with_executor(world)
-        admit = world.nodes[0].tools.admission.admit
+        admit = world.nodes[0].deps.admission.admit
         first, second = (admit(url, [url] * INITIAL_LIMIT) for url in urls)
         transaction = saga(concurrent=True)
         transaction.branches = [
@@ -130,7 +130,7 @@ async def test_a_call_behind_an_open_circuit_breaker_does_not_count_as_running()
     """A user would wait for it, and another executor would think that it is lost."""
     async with World(nodes=2) as world:
         await with_executor(world)
-        slots = world.nodes[0].tools.admission.admit("", ["http://a.example/do"] * INITIAL_LIMIT)
+        slots = world.nodes[0].deps.admission.admit("", ["http://a.example/do"] * INITIAL_LIMIT)
         for slot in slots:
             slot.release(FAILURE, 3)
         await world.client.submit(saga())
@@ -178,7 +178,7 @@ async def test_a_runner_does_not_spin_after_a_write_with_an_unknown_outcome() ->
         await with_executor(world)
         miss_an_answer(world, lambda calls: calls["01/action"]["status"] == "succeed")
         executor = world.nodes[0]
-        call, clock = executor.call, executor.tools.clock
+        call, clock = executor.call, executor.deps.clock
         read, looks = clock.now, []
 
         async def call_slowly(request: Any) -> Answer:

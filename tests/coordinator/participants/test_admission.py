@@ -8,11 +8,15 @@ from random import Random
 
 import pytest
 
-from coordinator.participants import Answer
-from coordinator.participants.admission import CONCURRENT_CALLS_MAX, Admission
+from coordinator.participants.admission import (
+    CONCURRENT_CALLS_MAX,
+    LOOP_LAG_S_MAX,
+    THROTTLE_INTERVAL_S,
+    Admission,
+)
 from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S
 from coordinator.participants.concurrency_limit import INITIAL_LIMIT
-from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX
+from coordinator.participants.protocol import Answer
 from coordinator.transaction import Result
 from tests.support.clock import Clock
 from tests.support.virtual_loop import run_virtually, virtually
@@ -345,7 +349,7 @@ async def test_the_backlog_behind_an_open_breaker_is_throttled():
     await asyncio.sleep(1)
     answered, steps = 0, []
     for _ in range(50):
-        await asyncio.sleep(INTERVAL_S / 2)
+        await asyncio.sleep(THROTTLE_INTERVAL_S / 2)
         before = answered
         while answered < len(dequeued):
             gid = dequeued[answered]
@@ -376,7 +380,7 @@ async def test_the_queue_shrinks_though_others_join_it_and_this_process_is_busy(
     await asyncio.sleep(INITIAL_BACKOFF_S)
     for number in range(200):
         resume(f"new {number}")
-        await asyncio.sleep(INTERVAL_S / 2)
+        await asyncio.sleep(THROTTLE_INTERVAL_S / 2)
     assert admission.waiting == 0
 
 

@@ -12,7 +12,9 @@ import aiohappyeyeballs
 import pytest
 from aiohttp import web
 
-from coordinator.participants import AllowList, Participants, client
+from coordinator.participants import client
+from coordinator.participants.allowed import AllowList
+from coordinator.participants.client import Participants
 from coordinator.transaction import Result
 from tests.coordinator.samples import request_to
 

@@ -10,7 +10,11 @@ import grpc
 import pytest
 from aiohttp import web
 
-from coordinator.participants import AllowList, Participants, Request, address_of, channels, route_of
+from coordinator.participants import channels
+from coordinator.participants.allowed import AllowList
+from coordinator.participants.client import Participants
+from coordinator.participants.protocol import Request
+from coordinator.participants.target import address_of, route_of
 from coordinator.transaction import Result
 from quorumlog._protocol.answers import NEVER_CAME
 from quorumlog._protocol.redaction import redact, secrets_of

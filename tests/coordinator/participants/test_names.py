@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from coordinator.participants.names import look_up
+from coordinator.participants.allowed import look_up
 from quorumlog.names import host_named
 from tests.support.resolver import NAME, NameServer
 

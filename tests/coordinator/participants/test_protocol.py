@@ -9,8 +9,8 @@ import pytest
 
 from coordinator.participants.protocol import (
     check_query,
+    classify,
     compose,
-    judge,
     may_be_either,
     reason,
     redirect,
@@ -151,7 +151,7 @@ def test_other_parameters_are_up_to_the_service(query):
     ],
 )
 def test_the_status_says_what_happened(status, body, result):
-    assert judge(status, body) is result
+    assert classify(status, body) is result
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_the_status_says_what_happened(status, body, result):
     ],
 )
 def test_an_error_is_not_an_unclear_answer(status, body, is_json_rpc, is_unclear):
-    assert judge(status, body, is_json_rpc=is_json_rpc) is Result.BAD_ANSWER
+    assert classify(status, body, is_json_rpc=is_json_rpc) is Result.BAD_ANSWER
     assert may_be_either(status, body, is_json_rpc=is_json_rpc) == is_unclear
 
 
@@ -179,7 +179,7 @@ def test_the_reason_is_in_the_message():
 
 
 @pytest.mark.parametrize(
-    ("status", "payload", "location", "there"),
+    ("status", "payload", "location", "destination"),
     [
         (308, "1", "/orders/", "http://shop:80/orders/?a=1"),
         (308, "1", "http://SHOP:80/v2?b=2", "http://shop:80/v2?b=2"),
@@ -197,18 +197,18 @@ def test_the_reason_is_in_the_message():
         (200, "1", "/orders/", None),
     ],
 )
-def test_redirects(status, payload, location, there):
+def test_redirects(status, payload, location, destination):
     url = "http://shop/orders?a=1"
     found = redirect(request_to(url, payload=payload), parse_url(url), status, location)
-    assert (found and found.url) == there
+    assert (found and found.url) == destination
 
 
 def test_a_redirected_call_names_itself_once():
     url = "http://shop/orders?a=1"
     first = compose_for(url).path
-    there = first.replace("orders?", "orders/?")
-    for location in ("/orders/", there):
-        assert compose_for(redirect(request_to(url), parse_url(url), 308, location).url).path == there
+    destination = first.replace("orders?", "orders/?")
+    for location in ("/orders/", destination):
+        assert compose_for(redirect(request_to(url), parse_url(url), 308, location).url).path == destination
 
 
 def test_json_rpc():
@@ -262,4 +262,4 @@ def test_json_rpc_takes_objects_only(payload):
     ],
 )
 def test_an_answer_of_json_rpc(status, body, result):
-    assert judge(status, body, is_json_rpc=True) is result
+    assert classify(status, body, is_json_rpc=True) is result

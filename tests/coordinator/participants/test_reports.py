@@ -7,8 +7,8 @@ from itertools import permutations
 
 import pytest
 
-from coordinator.participants import Admission, Reports
-from coordinator.participants.admission import CONCURRENT_CALLS_MAX
+from coordinator.participants.admission import CONCURRENT_CALLS_MAX, Admission
+from coordinator.participants.reports import Reports
 
 PAY = "http://pay/in"
 
@@ -31,5 +31,5 @@ def test_idle_executors_add_nothing_to_the_concurrency_limit(calling):
         reports = Reports()
         for number, each in enumerate(order):
             reports.receive(number, map(asdict, each.participants()))
-        [merged] = reports.together()
+        [merged] = reports.combined()
         assert (merged.running, merged.limit) == (calling, CONCURRENT_CALLS_MAX)

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from coordinator.participants.rules import parse_rule
+from coordinator.participants.allowed import parse_rule
 
 ANY = "0.0.0.0/0"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from coordinator.participants.client import Services
 from coordinator.participants.connections import NoConnection
-from coordinator.participants.services import Services
 
 
 async def test_instances_are_called_round_robin_while_others_come_and_go():
@@ -17,15 +17,15 @@ async def test_instances_are_called_round_robin_while_others_come_and_go():
     services = Services(find)
     firsts = []
     for _ in range(4):
-        firsts.append((await services.in_turn("pay"))[0])
-        await services.in_turn("ship")  # has its own rotation
+        firsts.append((await services.round_robin("pay"))[0])
+        await services.round_robin("ship")  # has its own rotation
     assert firsts == ["a", "b", "c", "a"]
-    assert await services.in_turn("pay") == ["b", "c", "a"]
+    assert await services.round_robin("pay") == ["b", "c", "a"]
     instances.remove("b")
-    assert await services.in_turn("pay") == ["c", "a"]
+    assert await services.round_robin("pay") == ["c", "a"]
     instances.clear()
     with pytest.raises(NoConnection, match="no instance of the service pay"):
-        await services.in_turn("pay")
+        await services.round_robin("pay")
 
 
 async def test_a_registry_that_fails():
@@ -33,4 +33,4 @@ async def test_a_registry_that_fails():
         raise OSError("the store is closed")
 
     with pytest.raises(NoConnection, match="pay is not found: the store is closed"):
-        await Services(find).in_turn("pay")
+        await Services(find).round_robin("pay")

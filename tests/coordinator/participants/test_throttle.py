@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 
-from coordinator.participants.throttle import INTERVAL_S, LOOP_LAG_S_MAX, Throttle
+from coordinator.participants.admission import LOOP_LAG_S_MAX, THROTTLE_INTERVAL_S, Throttle
 from tests.support.virtual_loop import run_virtually
 
 
@@ -19,7 +19,7 @@ def permits_by_interval(*, lag_s):
 
     async def main():
         take_all()
-        await asyncio.sleep(12 * INTERVAL_S)
+        await asyncio.sleep(12 * THROTTLE_INTERVAL_S)
 
     clock = itertools.count()
     throttle = Throttle(lambda: next(clock) * lag_s, take_all)
@@ -39,9 +39,9 @@ def test_the_limit_resets_after_an_interval_without_demand():
     async def main():
         for _ in range(5):
             throttle.take()
-            await asyncio.sleep(INTERVAL_S)
+            await asyncio.sleep(THROTTLE_INTERVAL_S)
         assert [throttle.take(), throttle.take(), throttle.take()] == [True] * 3
-        await asyncio.sleep(3 * INTERVAL_S)
+        await asyncio.sleep(3 * THROTTLE_INTERVAL_S)
         assert [throttle.take(), throttle.take()] == [True, False]
 
     throttle = Throttle(lambda: 0.0, lambda: None)

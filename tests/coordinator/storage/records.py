@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from typing import Any, cast
 
 from coordinator.attention.detection import FAILING_MS, Attention
-from coordinator.participants import Participant
+from coordinator.participants.reports import Participant
 from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.records import Stored
-from coordinator.testing.disk import Disk
+from coordinator.testing.cluster import Disk
 from coordinator.transaction import Call, CallKey, Status, Transaction
 
 NOW = 100_000

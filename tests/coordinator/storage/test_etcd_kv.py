@@ -8,8 +8,10 @@ from contextlib import aclosing, closing
 
 import pytest
 
-from coordinator.storage.etcd import EtcdKV, MirrorLost, pages
 from coordinator.storage.etcd import kv as kv_module
+from coordinator.storage.etcd import mirror
+from coordinator.storage.etcd.kv import EtcdKV
+from coordinator.storage.etcd.mirror import MirrorLost
 from coordinator.storage.keys import MARKER
 from coordinator.storage.keys import PREFIX as P
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write, prefix_end
@@ -133,7 +135,7 @@ async def test_a_write_that_is_too_large_fails_alone(kv) -> None:
 
 
 async def test_loading_reads_every_key_once_and_ranges_are_in_order(other, client, monkeypatch) -> None:
-    monkeypatch.setattr(pages, "PAGE_KEYS", 3)
+    monkeypatch.setattr(mirror, "PAGE_KEYS", 3)
     names = sorted(
         f"{P}{a}{b}" for a in ("", "g/1", "g/10/", "g/2", "status/") for b in ("a", "aa", "aab", "b", "~")
     )
@@ -146,12 +148,12 @@ async def test_loading_reads_every_key_once_and_ranges_are_in_order(other, clien
 
 
 async def test_pages_stay_small_when_large_values_follow_small_ones(other, monkeypatch) -> None:
-    monkeypatch.setattr(pages, "PAGE_BYTES", 10_000)
-    monkeypatch.setattr(pages, "PAGE_BYTES_MAX", 40_000)
+    monkeypatch.setattr(mirror, "PAGE_BYTES", 10_000)
+    monkeypatch.setattr(mirror, "PAGE_BYTES_MAX", 40_000)
     sizes = [0] * 500 + [3_000] * 100 + [50_000] + [0] * 500
     for number, size in enumerate(sizes):
         revision = (await other.put(f"{P}g/{number:04}", bytes(size))).header.revision
-    loaded = [[len(kv.value) for kv in page] async for page in pages.read_pages(other, revision)]
+    loaded = [[len(kv.value) for kv in page] async for page in mirror.read_pages(other, revision)]
     assert [size for page in loaded for size in page] == sizes
     assert [page for page in loaded if sum(page) > 40_000] == [[50_000]]
     assert max(map(len, loaded[-20:])) > 100, "they grow again"

@@ -11,14 +11,13 @@ from uuid import UUID
 import pytest
 
 from coordinator.errors import IdTaken, Unreadable
-from coordinator.execution.removals import remove
+from coordinator.execution.removals import removal_write, remove
 from coordinator.storage import digests, encoding, keys, packed_kv, packing, records, tombstones, workflows
-from coordinator.storage.etcd import EtcdKV
+from coordinator.storage.etcd.kv import EtcdKV
 from coordinator.storage.format_record import Format
 from coordinator.storage.kv import KVUnavailable, Write, prefix_end
 from coordinator.storage.packed_kv import PackedKV
 from coordinator.storage.records import Stored
-from coordinator.storage.removal import removal_write
 from coordinator.testing.cluster import UNIX_MS
 from coordinator.transaction import Result, Status
 from kvstore.client import Client
@@ -55,7 +54,7 @@ def uuids(count: int) -> list[str]:
 
 
 def tools_of(node: Node):
-    return replace(node.tools, kv=node.coordinator.kv)
+    return replace(node.deps, kv=node.coordinator.kv)
 
 
 async def store_finished(world: World, gids: list[str]) -> list[Stored]:
@@ -324,8 +323,8 @@ async def test_etcd_accepts_the_widest_writes() -> None:
         flow.transaction.status, flow.transaction.finished_unix_ms = Status.SUCCEED, UNIX_MS
         assert await kv.write(flow.update())
         assert len(await raw.range(keys.group("wide"), prefix_end(keys.group("wide")))) == 2
-        tools = replace(Node(World(), "n1").tools, kv=kv)
-        assert await remove(tools, [await records.read(kv, gid) for gid in (*gids, "wide")]) == 201
+        deps = replace(Node(World(), "n1").deps, kv=kv)
+        assert await remove(deps, [await records.read(kv, gid) for gid in (*gids, "wide")]) == 201
         assert len(await raw.range(keys.REMOVED, prefix_end(keys.REMOVED))) <= 500 + 6
         assert await raw.range(keys.GROUP, prefix_end(keys.GROUP)) == []
         assert await kv.write(finished(gids[0]).update()) is None

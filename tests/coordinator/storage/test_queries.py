@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from coordinator.attention.detection import Attention
 from coordinator.scope import Scope
 from coordinator.storage import keys, queries
+from coordinator.storage.index_cursors import UNFINISHED_INDEXES, UnfinishedIndex
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Page, Query, find
-from coordinator.storage.unfinished import INDEXES, Unfinished
 from coordinator.transaction import Status, Transaction
 from tests.coordinator.storage.records import KV, NOW, knowing_attention, one, stored, why
 from tests.support.virtual_loop import run_virtually
@@ -25,7 +25,7 @@ MODELS = ("saga", "tcc", "msg")
 
 
 async def search(kv: KV, query: Query, now_unix_ms: int, attention: Attention) -> Page:
-    unfinished = Unfinished(kv)
+    unfinished = UnfinishedIndex(kv)
     await unfinished.load()
     return await find(kv, query, now_unix_ms, attention, unfinished)
 
@@ -143,7 +143,7 @@ def test_a_search_reads_little_but_its_results():
 def test_unfinished_transactions_are_known_without_the_store():
     random = Random(1)
     kv = KV()
-    unfinished = Unfinished(kv)
+    unfinished = UnfinishedIndex(kv)
     kv.disk.followers.append((keys.PREFIX, lambda changes: [*map(unfinished.receive, changes)], ()))
     names = [f"{keys.status_prefix(status)}{number:02}" for status in Status for number in range(20)]
     for step in range(600):
@@ -151,7 +151,7 @@ def test_unfinished_transactions_are_known_without_the_store():
         kv.disk.write(Write(puts={put: b"1"}, deletes=[gone]))
         if step == 300:
             run_virtually(unfinished.load())
-        index = random.choice(INDEXES)
+        index = random.choice(UNFINISHED_INDEXES)
         start, end = sorted(f"{index}{random.randrange(22):02}" for _ in range(2))
         options = {"limit": random.choice([0, 3]), "backwards": random.random() < 0.5}
         expected = run_virtually(kv.range(start, end, **options))

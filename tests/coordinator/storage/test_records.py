@@ -9,9 +9,15 @@ from random import Random
 import pytest
 
 from coordinator.storage import encoding, keys, records
-from coordinator.storage.call_log import CallLog, replay
 from coordinator.storage.kv import Write
-from coordinator.storage.records import ATTEMPTS_KEPT_FIRST, ATTEMPTS_KEPT_LAST, Stored, timeline
+from coordinator.storage.records import (
+    ATTEMPTS_KEPT_FIRST,
+    ATTEMPTS_KEPT_LAST,
+    CallLog,
+    Stored,
+    replay_log,
+    timeline,
+)
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Result, Status
 from tests.support.coordinator.unpacked import records_of
 from tests.support.coordinator.world import World, saga, virtually, xa, xa_branch
@@ -92,7 +98,7 @@ def test_a_log_says_what_its_entries_say() -> None:
         transaction.settle()
         entries = [entry] if replaces else [*entries, entry]
         assert sum(map(len, entries)) < 400
-        assert replay(log.last, entries).calls == encoding.calls_fields(transaction.calls.items())
+        assert replay_log(log.last, entries).calls == encoding.calls_fields(transaction.calls.items())
 
 
 async def written_by(steps: int, **options) -> int:

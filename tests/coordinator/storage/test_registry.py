@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.storage.etcd import registry as on_etcd
 from coordinator.storage.registry import addresses_of
 from kvstore.client import Client, Put, ServiceInstance
 from kvstore.store import Store
+from quorumlog_server.standalone import etcd_view
 from tests.support.coordinator.on_etcd import private_etcd
 from tests.support.kvstore.replicas import LocalReplica, command_of
 
@@ -71,11 +71,11 @@ async def test_a_name_with_large_values_in_etcd():
     async with (
         private_etcd() as etcd,
         Client(etcd.endpoints) as client,
-        on_etcd.registry_client(client) as registry,
+        etcd_view.registry_client(client) as registry,
     ):
         await client.put("pay/1", "10.0.0.1:1")
         for number in range(5):
             await client.put(f"films/{number}", bytes(1 << 20))
         with pytest.raises(OSError, match="4194304"):
-            await on_etcd.addresses_of(registry, "etcd:///films")
-        assert await on_etcd.addresses_of(registry, "etcd:///pay") == ["10.0.0.1:1"]
+            await etcd_view.addresses_of(registry, "etcd:///films")
+        assert await etcd_view.addresses_of(registry, "etcd:///pay") == ["10.0.0.1:1"]

@@ -173,7 +173,7 @@ def replica(tmp_path: Path) -> Iterator[Replica]:
     store.close()
 
 
-async def together(replica: Replica, writes: Sequence[Write]) -> list[object]:
+async def combined(replica: Replica, writes: Sequence[Write]) -> list[object]:
     """Write in one turn of the loop. Return the revision of each, or its error."""
     kv = StoreKV(replica.store, replica)
     return await asyncio.gather(*map(kv.write, writes), return_exceptions=True)
@@ -186,47 +186,47 @@ def put(key: str, revision: int = 0, value: bytes = b"v") -> Write:
 
 async def test_writes_of_one_turn_share_an_entry_and_each_has_conditions_of_its_own(replica: Replica) -> None:
     writes = [put("a"), put("a"), put("a", 2), put("b"), Write(deletes=["c"]), Write(deletes=["b"])]
-    assert await together(replica, writes) == [2, None, 3, 4, 4, 5]
+    assert await combined(replica, writes) == [2, None, 3, 4, 4, 5]
     assert replica.kinds == [CommandKind.TXNS]
 
 
 async def test_keys_that_are_not_ascii_do_not_shorten_a_page(replica: Replica) -> None:
-    await together(replica, [put(key) for key in ("a", "bé", "bè", "bê", "c", "d")])
+    await combined(replica, [put(key) for key in ("a", "bé", "bè", "bê", "c", "d")])
     kv = StoreKV(replica.store, replica)
     assert [item.key for item in await kv.range("a", "z", limit=2)] == ["a", "c"]
     assert [item.key for item in await kv.range("a", "d", limit=3, backwards=True)] == ["c", "a"]
 
 
 async def test_an_invalid_write_does_not_touch_the_others(replica: Replica) -> None:
-    first, invalid, last = await together(replica, [put("a"), Write(puts={"": b"no key"}), put("b")])
+    first, invalid, last = await combined(replica, [put("a"), Write(puts={"": b"no key"}), put("b")])
     assert (first, last) == (2, 3)
     assert isinstance(invalid, KVUnavailable) and not invalid.may_be_applied
 
 
 async def test_a_write_that_is_large_or_deletes_ranges_goes_alone(replica: Replica) -> None:
     large = put("large", value=bytes(SHARING_BYTES_MAX))
-    found = await together(replica, [put("a"), large, put("b"), Write(deleted_ranges=[("a", "c")])])
+    found = await combined(replica, [put("a"), large, put("b"), Write(deleted_ranges=[("a", "c")])])
     assert None not in found and not any(isinstance(each, Exception) for each in found)
     assert sorted(replica.kinds) == [CommandKind.TXN, CommandKind.TXN, CommandKind.TXNS]
 
 
 async def test_a_large_group_takes_several_entries(replica: Replica) -> None:
     writes = [put(str(number), value=bytes(SHARING_BYTES_MAX // 3)) for number in range(40)]
-    assert await together(replica, writes) == list(range(2, 42))
+    assert await combined(replica, writes) == list(range(2, 42))
     assert 3 < len(replica.entries) < 6
     assert max(map(len, replica.entries)) <= 1 + ENTRY_BYTES_MAX
 
 
 async def test_while_a_member_may_not_know_such_entries_each_write_goes_alone(replica: Replica) -> None:
     replica.command_kinds = (CommandKind.PUTS, CommandKind.LEASE)
-    assert await together(replica, [put("a"), put("a"), put("b")]) == [2, None, 3]
+    assert await combined(replica, [put("a"), put("a"), put("b")]) == [2, None, 3]
     assert replica.kinds == [CommandKind.TXN] * 3
 
 
 async def test_each_is_told_whether_its_write_may_be_applied(replica: Replica) -> None:
     for failure, may_be_applied in ((OutcomeUnknown("late"), True), (Overloaded("too much"), False)):
         replica.failure = failure
-        errors = await together(replica, [put("a"), put("b")])
+        errors = await combined(replica, [put("a"), put("b")])
         assert [error.may_be_applied for error in errors] == [may_be_applied] * 2  # type: ignore[attr-defined]
         assert errors[0] is not errors[1]
 

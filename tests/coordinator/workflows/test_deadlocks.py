@@ -7,8 +7,8 @@ import pytest
 from coordinator.storage import workflows
 from coordinator.storage.kv import Item
 from coordinator.storage.workflows import Queue
-from coordinator.workflows.deadlocks import find_deadlocked
 from coordinator.workflows.index import Index
+from coordinator.workflows.watchdog import find_deadlocked
 from quorumlog._protocol.state import Run
 
 

@@ -8,7 +8,8 @@ import pytest
 
 from coordinator.errors import StoreUnavailable
 from coordinator.transaction import Status
-from coordinator.workflows import Claimed, Worker
+from coordinator.workflows.requests import Worker
+from coordinator.workflows.responses import Claimed
 from quorumlog._protocol.state import Run
 from tests.coordinator.workflows.worker_requests import append, order, renew
 from tests.support.coordinator.world import World, virtually

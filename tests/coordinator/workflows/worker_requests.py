@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from coordinator.storage import workflows
-from coordinator.workflows import Append, Appended, Busy, Claimed, Ended, Start, Taken, Worker
-from coordinator.workflows.responses import News
+from coordinator.workflows.requests import Start, Worker
+from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Hints, Taken
 from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.machine import Append
 from quorumlog._protocol.state import Run
 from tests.support.coordinator.world import World
 
@@ -18,10 +19,10 @@ def order(gid: str = "g", arguments: str = "[]", function: str = "order", limits
     return Start(workflows.new(gid, "shop", function, arguments), limits)
 
 
-async def poll(world: World, process: str, own=(), wait_s: float = 0) -> News:
+async def poll(world: World, process: str, own=(), wait_s: float = 0) -> Hints:
     heartbeats = world.client.workflows.heartbeats
     await heartbeats.renew("shop", process, PATIENCE_MS)
-    return await heartbeats.wait_for("shop", lambda known: heartbeats.news(known, process, own, 100), wait_s)
+    return await heartbeats.wait_for("shop", lambda known: heartbeats.hints(known, process, own, 100), wait_s)
 
 
 async def renew(world: World, *processes: str) -> list[list[str]]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from coordinator.api import read_tokens
+from coordinator.api.access import read_tokens
 from quorumlog import Rejected, Run, SyncWorkflowClient, WorkflowClient, WorkflowNotFound, Workflows, outbox
 from tests.support.coordinator.acks import DEGRADED, UNMET
 from tests.support.coordinator.serving import SETTINGS, ApiServer

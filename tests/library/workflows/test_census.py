@@ -142,7 +142,7 @@ async def test_workers_are_listed_with_their_hosts(world: World) -> None:
             (["unstorable", "wait"], 0, socket.gethostname()),
             (["work"], 2, socket.gethostname()),
         ]
-        assert world.coordinator.workflows.whereabouts("running-1").host == socket.gethostname()
+        assert world.coordinator.workflows.location("running-1").host == socket.gethostname()
         assert len((await get(world, "/v1/workers?function=work"))["workers"]) == 1
         for path in "workers", "functions":
             assert (await get(world, f"/v1/{path}", Scope("bank")))[path] == []

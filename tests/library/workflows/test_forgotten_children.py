@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.operations.purge import purge
 from coordinator.storage import records
-from coordinator.storage.children import Parents
+from coordinator.storage.journals import Parents
 from coordinator.storage.queries import Page
 from quorumlog import Retry, RolledBack, Run, StepFailed, Workflows
 from tests.library.workflows.diary import Diary
@@ -72,9 +72,9 @@ async def test_a_child_is_kept_for_the_rollback_of_its_parent(world: World, diar
     async with Process(world, flows):
         await trip.start("1")
         await asyncio.sleep(FORGOTTEN_S)
-        tools = world.coordinator.workflows.tools
-        page = Page([(await records.read(tools.kv, "h")).transaction], "")
-        assert (await purge(tools, page, is_dry_run=False)).kept == ["h"]
+        deps = world.coordinator.workflows.deps
+        page = Page([(await records.read(deps.kv, "h")).transaction], "")
+        assert (await purge(deps, page, is_dry_run=False)).kept == ["h"]
         assert not await roll_back(trip)
         assert diary.lines == ["room", "release room!"]
     await asyncio.sleep(3 * FORGOTTEN_S)

@@ -76,7 +76,7 @@ async def test_keys_are_granted_together_in_the_order_of_arrival(world, diary, m
 async def test_operators_see_who_waits_for_whom(world, diary) -> None:
     async with running(world, holder_with(diary)) as flow:
         await line_up(flow, a="x", b="xy", c="y")
-        found = [world.coordinator.workflows.whereabouts(gid) for gid in "abc"]
+        found = [world.coordinator.workflows.location(gid) for gid in "abc"]
     assert [(each.waits_for, each.locks, each.blocked_by, each.blocks) for each in found] == [
         ("", ("x",), (), ("b",)),
         ("lock", ("x", "y"), ("a",), ("c",)),
@@ -233,7 +233,7 @@ async def test_the_flag_of_a_deadlock_is_cleared_when_another_workflow_breaks_it
         await hold.cancel("between")
         await asyncio.sleep(5)
         assert not await world.attention("child")
-        assert world.coordinator.workflows.whereabouts("child").blocked_by == ("z",)
+        assert world.coordinator.workflows.location("child").blocked_by == ("z",)
 
 
 @virtually

@@ -177,8 +177,8 @@ def test_the_hashes_never_change() -> None:
 
 
 async def purge(world: World) -> None:
-    tools = world.coordinator.workflows.tools
-    assert await remove(tools, [await records.read(tools.kv, "1")]) == 1
+    deps = world.coordinator.workflows.deps
+    assert await remove(deps, [await records.read(deps.kv, "1")]) == 1
 
 
 @pytest.fixture(params=["transaction", "post"])

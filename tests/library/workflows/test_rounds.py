@@ -16,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.storage.etcd import EtcdKV
+from coordinator.storage.etcd.kv import EtcdKV
 from coordinator.storage.kv import Write
 from coordinator.storage.store_kv import StoreKV
 from kvstore.client import TxnResult

@@ -44,7 +44,7 @@ async def test_a_worker_may_await_27_000_workflows(world: World) -> None:
         results = [asyncio.create_task(flow.run(gid)) for gid in gids]
         await until(lambda: len(flow.process.flows.worker._results._waiters) == len(gids))
         await asyncio.sleep(PATIENCE_S + 0.5)
-        assert world.coordinator.workflows.whereabouts(gids[0]).process
+        assert world.coordinator.workflows.location(gids[0]).process
         await world.cancel(gids[-1])
         with pytest.raises(RolledBack):
             await asyncio.wait_for(results[-1], 10)

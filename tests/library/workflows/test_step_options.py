@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.workflows.history import with_steps
 from coordinator.workflows.inspection import inspect
-from coordinator.workflows.timeline import with_steps
 from quorumlog import NeedsAttention, Refused, Retry, RolledBack, Run, StepFailed, SyncRun, Workflows
 from quorumlog.http import NO_ANSWER_IN_TIME, Reply
 from tests.library.workflows.diary import Diary, refuse
@@ -243,7 +243,7 @@ async def test_operators_see_a_failure_as_no_refusal(world: World, diary: Diary)
 
     await outcome(world, order)
     found = await inspect(world.coordinator.workflows, await world.coordinator.get("1"))
-    _, timeline = with_steps(found.transaction, found.story.steps, [], is_hidden=False)
+    _, timeline = with_steps(found.transaction, found.history.steps, [], is_hidden=False)
     assert [each.result for each in timeline] == ["timeout", "bad answer", "refused"]
 
 

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from coordinator import coordinator
-from coordinator.api.service_view import ServiceView
+from coordinator.api.views import ServiceView
 from coordinator.scope import Scope
 from coordinator.storage import records
 from quorumlog import RolledBack, Run, Workflows
@@ -73,7 +73,7 @@ async def test_a_message_or_an_event_wakes_it(world, diary, kind, restarts) -> N
         await flow.start("1")
         await suspended(world, "1")
         assert not flow.process.flows.worker.executions
-        assert world.coordinator.workflows.whereabouts("1").waits_for == "wait"
+        assert world.coordinator.workflows.location("1").waits_for == "wait"
         await (world.restart() if restarts else asyncio.sleep(0))
         await asyncio.sleep(LONG_S)
         assert world.state("1").starts == 1
@@ -296,7 +296,7 @@ async def test_it_keeps_its_slot(world) -> None:
         await flow.start("2")
         await world.restart()
         await asyncio.sleep(LONG_S)
-        assert world.coordinator.workflows.whereabouts("2").waits_for == "turn"
+        assert world.coordinator.workflows.location("2").waits_for == "turn"
         for gid in "21":
             await flow.send_message(gid, "approval", gid)
         assert [await flow.result(gid) for gid in "12"] == ["1", "2"]

@@ -11,7 +11,6 @@ from prometheus_client.parser import text_string_to_metric_families
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result
-from quorumlog_server.monitoring import workflows as workflow_metrics
 from quorumlog_server.monitoring.metrics import as_text
 from quorumlog_server.monitoring.transactions import PARTICIPANTS_MAX, transaction_metrics
 from tests.support.coordinator.queues import queue
@@ -25,7 +24,7 @@ PREFIX = "quorumlog_transactions_"
 
 async def samples(node) -> dict[tuple[str, ...], float]:
     """Return the metrics as a monitor reads them: by name and the values of the labels."""
-    text = as_text([*transaction_metrics(await node.coordinator.statistics(), node.tools.unix_ms())])
+    text = as_text([*transaction_metrics(await node.coordinator.statistics(), node.deps.unix_ms())])
     return {
         (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
         for metric in text_string_to_metric_families(text)
@@ -35,7 +34,7 @@ async def samples(node) -> dict[tuple[str, ...], float]:
 
 @virtually
 async def test_the_functions_in_most_trouble_have_series_of_their_own(monkeypatch) -> None:
-    monkeypatch.setattr(workflow_metrics, "FUNCTIONS_MAX", 2)
+    monkeypatch.setattr("quorumlog_server.monitoring.transactions.FUNCTIONS_MAX", 2)
     async with World() as world:
         served = {"idle": 0, "busy": 3, "quiet": 2, "rare": 1}
         await world.client.workflows.heartbeats.renew("shop", "w", 60_000, dict.fromkeys(served, (0, 0)))
@@ -125,9 +124,7 @@ async def test_every_alert_reads_metrics_that_exist() -> None:
         world.disk.write(Write(puts={keys.PREFIX + "stray": b""}))
         await queue(world, "order", 1)
         await asyncio.sleep(60)
-        text = as_text(
-            [*transaction_metrics(await world.client.statistics(), world.nodes[0].tools.unix_ms())]
-        )
+        text = as_text([*transaction_metrics(await world.client.statistics(), world.nodes[0].deps.unix_ms())])
     labels = {
         sample.name: set(sample.labels)
         for metric in text_string_to_metric_families(text)

@@ -6,9 +6,9 @@ import json
 from hashlib import sha256
 from typing import NamedTuple
 
-from coordinator.api import Settings, build_server
 from coordinator.api.access import Role, Token
 from coordinator.api.answers import answer_error
+from coordinator.api.app import Settings, build_server
 from coordinator.api.messages import Request
 from coordinator.errors import CoordinatorError
 from coordinator.scope import UNBOUND, Scope

@@ -13,7 +13,7 @@ from coordinator.api.bodies import read_transaction
 from coordinator.api.fields import Fields
 from coordinator.coordinator import Coordinator
 from coordinator.execution.executor import Executor
-from coordinator.participants import Participant
+from coordinator.participants.reports import Participant
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import Write
 from coordinator.transaction import Attempt, Call, CallKey, Result, Status, Transaction
@@ -34,7 +34,7 @@ async def idle_coordinator(unix_ms: int = CREATED_UNIX_MS) -> AsyncIterator[Coor
     """Run a coordinator whose wall clock begins at `unix_ms`."""
     world = World()
     world.nodes = [node := Node(world, "n1")]
-    node.wall_clock_ahead_ms = unix_ms - node.tools.unix_ms()
+    node.wall_clock_ahead_ms = unix_ms - node.deps.unix_ms()
     coordinator, state = node.coordinator, node.coordinator.state
     coordinator.state = lambda: replace(state(), **REPORTED)
     coordinator.unix_ms = lambda at: at and at + CLOCK_BEHIND_MS

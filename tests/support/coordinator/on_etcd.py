@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from coordinator.storage.etcd import EtcdKV
+from coordinator.storage.etcd.kv import EtcdKV
 from kvstore.client import Client
 from tests.support.cluster.cluster import LocalCluster
 

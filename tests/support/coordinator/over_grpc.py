@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import grpc
 
-from coordinator.api import Settings, build_server
+from coordinator.api.app import Settings, build_server
 from coordinator.api.dtm_grpc import GrpcServer
 from coordinator.coordinator import Coordinator
 from ngrpc.sockets.listener import Listener

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.storage import workflows
-from coordinator.workflows import Start, Worker
+from coordinator.workflows.requests import Start, Worker
 from tests.support.coordinator.world import World
 
 

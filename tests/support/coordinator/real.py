@@ -19,7 +19,9 @@ from coordinator.acks import AckBarrier, no_policy
 from coordinator.clocks.clock import Clock
 from coordinator.coordinator import Coordinator
 from coordinator.dependencies import Dependencies
-from coordinator.participants import Admission, AllowList, Participants
+from coordinator.participants.admission import Admission
+from coordinator.participants.allowed import AllowList
+from coordinator.participants.client import Participants
 from coordinator.storage.kv import KV
 from coordinator.storage.store_kv import StoreKV
 from kvstore.client import Client
@@ -84,7 +86,7 @@ async def coordinator_on(store: Store, ack_barrier: AckBarrier = no_policy) -> A
 async def _coordinator_on(kv: KV, ack_barrier: AckBarrier) -> AsyncIterator[Coordinator]:
     participants = Participants(AllowList(["127.0.0.1"]))
     await participants.start()
-    tools = Dependencies(
+    deps = Dependencies(
         kv=kv,
         clock=Clock(time.monotonic),
         participants=participants,
@@ -95,7 +97,7 @@ async def _coordinator_on(kv: KV, ack_barrier: AckBarrier) -> AsyncIterator[Coor
         ack_barrier=ack_barrier,
     )
     try:
-        coordinator = Coordinator(tools, cluster="1", is_leader=lambda: True)
+        coordinator = Coordinator(deps, cluster="1", is_leader=lambda: True)
         async with coordinator.running():
             yield coordinator
     finally:

@@ -10,7 +10,7 @@ from aiohttp.test_utils import BaseTestServer
 from aiohttp.web import BaseRunner
 from yarl import URL
 
-from coordinator.api import Settings, build_server
+from coordinator.api.app import Settings, build_server
 from ngrpc.sockets.listener import Listener
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.models.workflow import NEVER
 from coordinator.storage import encoding, workflows
-from coordinator.storage.kv import Write, together
+from coordinator.storage.kv import Write, combined
 from coordinator.storage.records import Stored
 from coordinator.transaction import CallKey, Transaction
 from quorumlog._protocol.state import Run
@@ -21,4 +21,4 @@ async def store_without_journal(coordinator, new: Transaction, outcomes=None, **
         puts |= await workflows.outcome_puts(coordinator.kv, gid, CallKey(f"{number:02}", "action"), outcome)
     for name, data in mailbox.items():
         puts[workflows.event_key(new.service, gid, name)] = encoding.encode({"data": data})
-    await coordinator.kv.write(together([Stored(new).update(), Write(puts=puts)]))
+    await coordinator.kv.write(combined([Stored(new).update(), Write(puts=puts)]))

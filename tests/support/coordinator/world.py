@@ -12,7 +12,7 @@ import functools
 import inspect
 from collections import Counter
 
-from coordinator.participants import Answer
+from coordinator.participants.protocol import Answer
 from coordinator.storage import records
 from coordinator.storage.format_record import Format
 from coordinator.testing import cluster

@@ -54,7 +54,7 @@ class Lease(Enum):
 
 
 class Now(NamedTuple):
-    """The time of a request. Timers use the steady clock (`coordinator.clocks.steady_clock`)."""
+    """The time of a request. Timers use the steady clock (`coordinator.clocks.clock`)."""
 
     unix_ms: int
     steady_ms: int

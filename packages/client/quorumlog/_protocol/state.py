@@ -69,7 +69,7 @@ class Run(NamedTuple):
     """The number of the owner's last request."""
     is_aborting: bool = False
     timers: Mapping[str, int] = MappingProxyType({})
-    """The timers that have not fired, with their deadlines by `coordinator.clocks.steady_clock`."""
+    """The timers that have not fired, with their deadlines by `coordinator.clocks.clock`."""
     expiries: int = 0
     """How many owners' leases have expired since it last made progress."""
     events: int = 0

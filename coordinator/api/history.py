@@ -1,4 +1,5 @@
-"""The endpoint for a workflow's history (`coordinator.workflows.story`). The OpenAPI file has its fields."""
+"""The endpoint for a workflow's history (`coordinator.workflows.history`). The OpenAPI file has its
+fields."""
 
 from __future__ import annotations
 
@@ -11,17 +12,16 @@ from coordinator.api.access import Role
 from coordinator.api.answers import answer
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
-from coordinator.api.routes import Route
-from coordinator.api.rules import Rule
+from coordinator.api.routes import Route, Rule
 from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.errors import NotFound
 from coordinator.scope import Scope
 from coordinator.storage.failures import Failure
 from coordinator.transaction import CallKey
-from coordinator.workflows import Whereabouts
+from coordinator.workflows.history import State, Step, open_steps
 from coordinator.workflows.inspection import Inspection, inspect, peek
-from coordinator.workflows.story import State, Step, open_steps
+from coordinator.workflows.responses import Location
 from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.redaction import redact, redact_json
 from quorumlog._protocol.stored_text import split_stored
@@ -37,7 +37,7 @@ _TIME_MS_MAX: Final = 253_402_300_799_000
 _FRAME: Final = re.compile(r'^[ |]*File "[^"\n]*", line [0-9]+, in \S+$', re.MULTILINE)
 
 
-class Stories:
+class HistoryRoutes:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
@@ -51,23 +51,23 @@ class Stories:
         if transaction is None or transaction.model != "workflow":
             raise NotFound(f"there is no workflow {gid}")
         found = await inspect(self._coordinator.workflows, transaction)
-        steps = [step for step in found.story.steps if step_id in ("", step.key.branch_id, str(step.key))]
-        steps = steps or [step for step in found.story.steps if redact(step.name) == step_id][-1:]
+        steps = [step for step in found.history.steps if step_id in ("", step.key.branch_id, str(step.key))]
+        steps = steps or [step for step in found.history.steps if redact(step.name) == step_id][-1:]
         if step_id and not steps:
             raise NotFound(f"workflow {gid} has no step {step_id}")
         offset = params.number("offset", max(len(steps) - limit, 0), largest=10**9)
-        view, where = _View(found), self._coordinator.whereabouts(transaction)
-        children = found.story.children
+        view, location = _View(found), self._coordinator.location(transaction)
+        children = found.history.children
         running = [child for child in children if self._coordinator.workflows.index.find(child)]
         return answer(
             {
-                **view.head(where),
-                "waits": [*islice(view.waits(where, running), LISTED_MAX)],
+                **view.head(location),
+                "waits": [*islice(view.waits(location, running), LISTED_MAX)],
                 "parent": await self._link(found.parent, request.scope) if found.parent else None,
                 "children": [await self._link(child, request.scope) for child in children[-LISTED_MAX:]],
                 "children_total": len(children),
-                "unreceived": [*map(view.delivery, found.story.unreceived[:LISTED_MAX])],
-                "unreceived_total": len(found.story.unreceived),
+                "unreceived": [*map(view.delivery, found.history.unreceived[:LISTED_MAX])],
+                "unreceived_total": len(found.history.unreceived),
                 "steps": [view.step(step, is_whole=bool(step_id)) for step in steps[offset : offset + limit]],
                 "steps_offset": offset,
                 "steps_total": len(steps),
@@ -97,41 +97,41 @@ class _View:
         self._secrets = found.transaction.secrets()
         self._undone = {
             step.key.branch_id
-            for step in found.story.steps
+            for step in found.history.steps
             if step.key.op == "compensate" and step.state is State.DONE
         }
 
-    def head(self, where: Whereabouts | None) -> Json:
+    def head(self, location: Location | None) -> Json:
         found, transaction = self._found, self._found.transaction
         return {
             "gid": transaction.gid,
             "status": transaction.status.value,
             "service": transaction.service or None,
             "function": found.function or None,
-            "worker": (where and where.process) or None,
-            "host": (where and where.host) or None,
+            "worker": (location and location.process) or None,
+            "host": (location and location.host) or None,
             "generation": found.generation,
             "values_hidden": found.is_hidden,
             "arguments": self._value(found.arguments),
             "progress": self._value(found.progress),
             "result": self._value(found.result),
-            "failures": [*map(self._failure, found.story.failures)],
+            "failures": [*map(self._failure, found.history.failures)],
         }
 
-    def waits(self, where: Whereabouts | None, running_children: Sequence[str]) -> Iterator[Json]:
+    def waits(self, location: Location | None, running_children: Sequence[str]) -> Iterator[Json]:
         """Yield what keeps an unfinished workflow from going on."""
-        if where is None:
+        if location is None:
             return
-        if where.waits_for == "operator":
+        if location.waits_for == "operator":
             yield _wait("operator")
-        elif where.waits_for == "turn":
+        elif location.waits_for == "turn":
             yield _wait("slot", self._found.function)
-        elif not (where.process or where.waits_for):
+        elif not (location.process or location.waits_for):
             yield _wait("worker", self._found.function)
-        for step in open_steps(self._found.story.steps):
+        for step in open_steps(self._found.history.steps):
             if step.state is State.WAITING:
                 kind = "timer" if step.type == "sleep" else step.type
-                behind = where.blocked_by if kind == "lock" else ()
+                behind = location.blocked_by if kind == "lock" else ()
                 yield _wait(kind, step.name, step.key, step.until, behind)
             elif step.failures:
                 yield _wait("retry", redact(step.name), step.key, step.failures[-1].retry_unix_ms)

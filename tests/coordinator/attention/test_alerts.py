@@ -35,7 +35,7 @@ def alerts_of(world, sent, answers=(), engineers=ENGINEERS):
         sent.append((recipient, notice))
         return answers.pop(0) if answers else None
 
-    return Alerts(node, node.coordinator, [OPERATORS, engineers], notify, node.tools.unix_ms)
+    return Alerts(node, node.coordinator, [OPERATORS, engineers], notify, node.deps.unix_ms)
 
 
 async def fail_payment(world):
@@ -129,7 +129,7 @@ async def test_a_notice_sent_before_a_crash_is_sent_again_with_the_same_id() -> 
             raise OSError
 
         with pytest.raises(OSError):
-            await Alerts(node, node.coordinator, [OPERATORS], die, node.tools.unix_ms).scan()
+            await Alerts(node, node.coordinator, [OPERATORS], die, node.deps.unix_ms).scan()
         await asyncio.sleep(15)
         await alerts_of(world, sent).scan()
         [(_, first), (_, second)] = sent

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from coordinator.participants import Answer
+from coordinator.participants.protocol import Answer
 from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
 from coordinator.storage.queries import Query

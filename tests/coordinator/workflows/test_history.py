@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.storage.workflows import Outcome, Step
 from coordinator.transaction import CallKey, CallStatus
-from coordinator.workflows.story import Records, tell
+from coordinator.workflows.history import Records, build_history
 from quorumlog._protocol.entries import Entry
 
 NOW = 5_000
@@ -16,7 +16,7 @@ def stored(step: str, kind: str, name: str, data: str, op: str = "action", *, is
 
 
 def rows(records: Records) -> list[tuple]:
-    steps = tell(records, {}, NOW, has_ended=False).steps
+    steps = build_history(records, {}, NOW, has_ended=False).steps
     return [(str(step.key), step.state, step.result or step.reason, step.until) for step in steps]
 
 

@@ -22,18 +22,27 @@ aside again if it must.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, closing, suppress
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from enum import Enum, auto
+from glob import escape, glob
 from typing import Final, NamedTuple
 
+from kvstore.replica import ReadOnlyReplica
+from kvstore.server import ApiContext, ApiSettings
+from kvstore.server.requests.disk_admission import Shortage
 from kvstore.storage.leveldb import directory_bytes, wipe
 from kvstore.storage.slots import all_slots
 from kvstore.store import Store
-from quorumlog_server.files.disk_reserve import DiskReserve
+from quorumlog_server.backup.stopped_member import stopped_member
+from quorumlog_server.files.disk_reserve import DiskReserve, free_bytes
 from quorumlog_server.member.certificates import transport_options
-from quorumlog_server.monitoring.aside import Cause
+from quorumlog_server.monitoring.unready import Cause
 from quorumlog_server.settings.flags import ServeConfig
 from raft import (
     ClusterDescription,
@@ -62,6 +71,11 @@ GROWTH: Final = 1.1
 REPORT_INTERVAL_S: Final = 2.0
 """How often a running member measures its state for those that are away."""
 
+SPACE_POLL_INTERVAL_S: Final = 1.0
+"""The interval between two checks of the free space."""
+
+_MEMORY: Final = "/dev/shm"  # noqa: S108  # the directory made there is private
+
 
 class SteppedAside(Exception):
     """Stops a member, but not its process."""
@@ -80,7 +94,7 @@ class Step(Enum):
     """It discards its state, and returns."""
 
 
-class Own(NamedTuple):
+class LocalState(NamedTuple):
     """What a member that has stopped serving knows of itself."""
 
     node_id: int
@@ -91,7 +105,7 @@ class Own(NamedTuple):
     """What its disk can take while writes still go on; negative if it is too full already."""
 
 
-def next_step(cause: Cause, own: Own, answers: Sequence[ClusterDescription]) -> Step:
+def next_step(cause: Cause, own: LocalState, answers: Sequence[ClusterDescription]) -> Step:
     """Decide by the `answers` of other voters that have a leader. There is at least one."""
     if any(own.node_id in each.removed for each in answers):
         return Step.RETURN  # its start then reports the removal
@@ -133,7 +147,9 @@ class OtherVoters:
         return None
 
 
-async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, ended: asyncio.Event) -> Step:
+async def wait_for_space(
+    config: ServeConfig, reserve: DiskReserve, cause: Cause, ended: asyncio.Event
+) -> Step:
     """Wait until this member, which is stopped, should return, or `ended` is set. Return REPLACE_STATE if its
     state was discarded. Raises StorageError, StateError, OSError."""
     now_s = asyncio.get_running_loop().time
@@ -162,7 +178,7 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
                 leader_s = now_s()
                 own = await asyncio.to_thread(_measure, directory, found, reserve)
                 step = next_step(cause, own, answers)
-                if step is Step.RETURN and not reserve.has_room_for_start():
+                if step is Step.RETURN and not reserve.has_space_for_start():
                     step = Step.WAIT
                 if step is Step.REPLACE_STATE:
                     await asyncio.to_thread(_discard_state, directory)
@@ -175,10 +191,10 @@ async def wait_aside(config: ServeConfig, reserve: DiskReserve, cause: Cause, en
     return Step.RETURN
 
 
-def _measure(directory: DataDirectory, found: Inspection, reserve: DiskReserve) -> Own:
+def _measure(directory: DataDirectory, found: Inspection, reserve: DiskReserve) -> LocalState:
     with suppress(OSError):  # another program was faster
         reserve.replenish()  # first, or it would take the room for which the member returns
-    return Own(
+    return LocalState(
         node_id=directory.identity.node_id,
         last_index=max((segment.last_index for segment in found.segments), default=0),
         state_bytes=sum(map(directory_bytes, all_slots(directory.state_path))),
@@ -204,3 +220,62 @@ async def report_state_size(node: Node, store: Store) -> None:
             size_bytes = store.usage().in_use_bytes  # a snapshot has no garbage
         node.report_state_bytes(size_bytes)
         await asyncio.sleep(REPORT_INTERVAL_S)
+
+
+def is_disk_full(error: Exception, data_dir: str, reserve: DiskReserve) -> bool:
+    """Return whether `error` has ended a member because its disk is full, and not for another reason.
+    Space may have been freed since, by the member itself or by the program that took it."""
+    is_out_of_space = any(os.strerror(code) in str(error) for code in (errno.ENOSPC, errno.EDQUOT))
+    return is_out_of_space and DataDirectory.is_used(data_dir) and reserve.was_short()
+
+
+@contextmanager
+def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext]:
+    """Read all that the stopped member in `data_dir` has, and yield what the API needs to serve it. Blocks.
+
+    Raises StorageError, StateError, OSError.
+
+    A start needs to write: the start counter, the terms and votes of an election, LevelDB's manifest, and the
+    state that it replays. The reserve pays for that, until it is used up and other programs have taken the
+    rest. Then the member leaves its directory as it is, and builds its newest state elsewhere: the log is
+    read, and the tables of LevelDB are reached by symbolic links. What LevelDB writes goes into the memory
+    (/dev/shm), or to the disk of the temporary files if that has more space.
+
+    To the other members it is down. As soon as there is space, it starts normally.
+    """
+    remove_left_over(data_dir)
+    with stopped_member(data_dir, _prefix(data_dir), _scratch_parent(data_dir), is_served=True) as stopped:
+        member = stopped.member
+        context = ApiContext(member.store, ReadOnlyReplica(stopped.found, member.replayed), settings)
+        context.shortages = {context.replica.node_id: Shortage.NO_START}
+        yield context
+
+
+def remove_left_over(data_dir: str) -> None:
+    """Remove what a process that was killed has left in the memory."""
+    for directory in _temporary_directories():
+        for path in glob(os.path.join(escape(directory), f"{_prefix(data_dir)}*")):
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def _prefix(data_dir: str) -> str:
+    found = os.stat(data_dir)
+    return f"quorumlog-{found.st_dev:x}-{found.st_ino:x}-"
+
+
+def _temporary_directories() -> list[str]:
+    """Return the writable directories for temporary files. A container may have none."""
+    directories = [_MEMORY]
+    with suppress(FileNotFoundError):
+        directories.append(tempfile.gettempdir())
+    return [
+        directory for directory in directories if os.path.isdir(directory) and os.access(directory, os.W_OK)
+    ]
+
+
+def _scratch_parent(data_dir: str) -> str:
+    device = os.stat(data_dir).st_dev
+    others = [directory for directory in _temporary_directories() if os.stat(directory).st_dev != device]
+    if not others:
+        raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}, neither in memory nor elsewhere", data_dir)
+    return max(others, key=free_bytes)

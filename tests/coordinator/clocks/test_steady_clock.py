@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from coordinator.clocks.steady_clock import Reading, SteadyClock
+from coordinator.clocks.clock import Reading, SteadyClock
 from coordinator.storage import records, workflows
 from coordinator.workflows.requests import Start, Worker
 from quorumlog._protocol.entries import Entry

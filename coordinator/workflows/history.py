@@ -1,8 +1,8 @@
 """The history of a workflow: its steps as people see them, derived from its records by a pure function.
 
 The journal is written for replays. A wait has no entry for its end there, its timeout is a step of its own,
-and a step may have no entry before its outcome. `tell` ends the waits as a replay does (`replay.py` in the
-library), and adds the failed attempts, which are stored beside the journal.
+and a step may have no entry before its outcome. `build_history` ends the waits as a replay does (`replay.py`
+in the library), and adds the failed attempts, which are stored beside the journal.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import re
 from bisect import insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from heapq import heappop, heappush
 from itertools import islice
@@ -20,8 +20,9 @@ from typing import Final, NamedTuple
 
 from coordinator.storage import workflows
 from coordinator.storage.failures import FUNCTION, Failure
-from coordinator.transaction import CallKey, CallStatus
+from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Result, Transaction
 from quorumlog._protocol.entries import ORIGINS_OF_CALLS, Entry
+from quorumlog._protocol.redaction import MASK
 from quorumlog._protocol.rewinds import without_void
 
 DEPTH_MAX: Final = 64
@@ -98,7 +99,7 @@ class Records(NamedTuple):
     failures: Sequence[Failure] = ()
 
 
-class Story(NamedTuple):
+class History(NamedTuple):
     steps: list[Step]
     """In the order in which they were first recorded."""
     children: list[str]
@@ -108,7 +109,7 @@ class Story(NamedTuple):
     """Those of the function itself."""
 
 
-def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended: bool) -> Story:
+def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended: bool) -> History:
     """Return a workflow's history. `deadlines` are those of its running timers, in Unix time like `now`."""
     reader = _Reader(deadlines)
     for outcome in records.outcomes:
@@ -134,7 +135,7 @@ def tell(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended:
         if step.state.is_open and (has_ended or (reader.is_aborting and step.key.op != "compensate")):
             is_working = not has_ended and step.state is State.RUNNING  # the rollback waits for it
             step.state = State.RUNNING if is_working else State.CANCELLED
-    return Story(steps, [*reader.children], reader.unreceived(), of_function)
+    return History(steps, [*reader.children], reader.unreceived(), of_function)
 
 
 class _Reader:
@@ -360,3 +361,56 @@ def _branches_of(step_id: str) -> Iterator[re.Match[str]]:
 def open_steps(steps: Iterable[Step]) -> list[Step]:
     """Return the steps for which a workflow waits, the failing ones first."""
     return sorted((step for step in steps if step.state.is_open), key=lambda step: not step.failures)
+
+
+def with_steps(
+    workflow: Transaction, steps: Sequence[Step], timeline: Sequence[Attempt], *, is_hidden: bool
+) -> tuple[Transaction, list[Attempt]]:
+    """Return a workflow as if the coordinator had called its steps, and its timeline with their attempts.
+
+    A step that has neither ended nor failed is left out.
+    """
+    calls, attempts = dict(workflow.calls), [*timeline]
+    urls: dict[str, dict[str, str]] = {}
+    for step in steps:
+        own = [*_attempts(step, is_hidden=is_hidden)]
+        if own:
+            ops = urls.setdefault(step.key.branch_id, {"compensate": step.undo} if step.undo else {})
+            ops[step.key.op] = step.name or ("sleep" if step.type == "sleep" else "")
+            calls[step.key] = _call(step, own[-1].result)
+            attempts += own
+    branches = [*workflow.branches, *(Branch(branch_id, urls[branch_id]) for branch_id in sorted(urls))]
+    attempts.sort(key=lambda attempt: attempt.started_unix_ms)
+    numbered = [replace(attempt, number=number) for number, attempt in enumerate(attempts, 1)]
+    return replace(workflow, calls=calls, branches=branches), numbered
+
+
+def _call(step: Step, last_result: Result) -> Call:
+    attempts = max(step.attempt_count, 1)
+    if step.state.is_open or step.state is State.CANCELLED:
+        return Call(attempts=attempts, failures=step.failure_count, last_result=last_result)
+    status = CallStatus.FAILED if step.state in (State.REFUSED, State.FAILED) else CallStatus.SUCCEED
+    return Call(status, attempts, last_result=last_result, ended_unix_ms=step.ended)
+
+
+def _attempts(step: Step, *, is_hidden: bool) -> Iterator[Attempt]:
+    def attempt(worker: str, began: int, ended: int, result: Result, detail: str) -> Attempt:
+        return Attempt(0, *step.key, worker, step.claim, began, max(ended - began, 0), result, detail=detail)
+
+    for each in step.failures:
+        detail = f"{each.error.rpartition(':')[2]}: {MASK if is_hidden else each.message}"
+        failed = attempt(each.worker, each.began_unix_ms, each.ended_unix_ms, _result_of(each.error), detail)
+        yield replace(failed, retry_unix_ms=each.retry_unix_ms)
+    began, reason = step.last_began or step.began, MASK if is_hidden else step.reason
+    if step.state in (State.DONE, State.TIMED_OUT):
+        detail = step.type if step.state is State.DONE else f"the {step.type} did not come in time"
+        yield attempt(step.worker, began, step.ended, Result.DONE, detail)
+    elif step.state is State.REFUSED:
+        yield attempt(step.worker, began, step.ended, Result.REFUSED, reason)
+    elif step.state is State.FAILED and step.failure_count < step.attempts:  # a worker died in an attempt
+        if not step.failures or step.failures[-1].began_unix_ms != began:
+            yield attempt(step.worker, began, step.ended, _result_of(step.error), reason)
+
+
+def _result_of(error: str) -> Result:
+    return Result.TIMEOUT if error == "builtins:TimeoutError" else Result.BAD_ANSWER

@@ -18,9 +18,9 @@ from kvstore.store import Store
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.examination import examine
 from quorumlog_server.files import disk_reserve
-from quorumlog_server.member import aside
-from quorumlog_server.member.aside import Own, Step, next_step
-from quorumlog_server.monitoring.aside import Cause
+from quorumlog_server.member import out_of_space
+from quorumlog_server.member.out_of_space import LocalState, Step, next_step
+from quorumlog_server.monitoring.unready import Cause
 from raft import ClusterDescription
 from raft.transport.interface import DescribedMember
 from tests.support.cluster.cluster import wait_until
@@ -55,7 +55,7 @@ def answer(state_bytes: int, applied_index: int = 50, removed: tuple[int, ...] =
     ],
 )
 def test_when_a_member_returns(cause, spare_bytes, answers, step) -> None:
-    own = Own(node_id=3, last_index=50, state_bytes=100, spare_bytes=spare_bytes)
+    own = LocalState(node_id=3, last_index=50, state_bytes=100, spare_bytes=spare_bytes)
     assert next_step(cause, own, answers) is step
 
 
@@ -111,8 +111,8 @@ class Trio:
 async def trio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Trio]:
     trio = Trio(tmp_path)
     monkeypatch.setattr(disk_reserve, "free_bytes", trio.free_bytes)
-    monkeypatch.setattr(aside, "POLL_INTERVAL_S", 0.25)
-    monkeypatch.setattr(aside, "REPORT_INTERVAL_S", 0.25)
+    monkeypatch.setattr(out_of_space, "POLL_INTERVAL_S", 0.25)
+    monkeypatch.setattr(out_of_space, "REPORT_INTERVAL_S", 0.25)
     async with AsyncExitStack() as stack:
         for name, config in trio.configs.items():
             await stack.enter_async_context(trio.stacks[name])

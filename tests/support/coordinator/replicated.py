@@ -18,7 +18,7 @@ from typing import Final
 from coordinator.storage.kv import Item, KVUnavailable, Write
 from coordinator.storage.store_kv import TIMEOUT_S
 from coordinator.testing import cluster
-from coordinator.testing.disk import Disk
+from coordinator.testing.cluster import Disk
 
 MEMBERS: Final = 3
 """Members of the store. Those that have no `Node` never fail."""
