@@ -222,9 +222,9 @@ class RefusedWatches:
 
     As in etcd, the stream stays open, and each create request gets a response that is both `created` and
     `canceled`, with the error as its reason. jetcd logs in again only after such a response: it takes the
-    status UNAUTHENTICATED as final. It then half-closes the stream, but still listens to it, and would take
-    its end for that of the watch which it has resumed elsewhere. So such streams have no timeout. Their
-    number is limited.
+    status UNAUTHENTICATED as final. It then half-closes the stream, and resumes the watch on another one after
+    half a second. So a half-closed stream ends at once: jetcd would take a later end for a failure of the
+    resumed watch, resume that a second time, and get each event twice.
 
     A JSON client can send nothing more, so its stream ends with the error after the first refusal.
     """
@@ -256,7 +256,7 @@ class RefusedWatches:
                 yield reply
 
     async def _next_create(self, requests: AsyncIterator[WatchRequest], error: ApiError) -> WatchRequest:
-        """Wait for a create request, even after a half-close. Raises ApiError if too many streams wait."""
+        """Wait for a create request. Raises ApiError after a half-close, or if too many streams wait."""
         if len(self._idle) >= IDLE_STREAMS_MAX:
             oldest, _ = self._idle.popitem(last=False)
             oldest.reschedule(asyncio.get_running_loop().time())
@@ -267,11 +267,11 @@ class RefusedWatches:
                 async for request in requests:
                     if request.HasField("create_request"):
                         return request
-                return await asyncio.Future[WatchRequest]()
         except TimeoutError:
-            raise reconnect_error(error) from None
+            pass
         finally:
             self._idle.pop(timeout, None)
+        raise reconnect_error(error)
 
 
 async def _chained(first: WatchRequest, rest: AsyncIterator[WatchRequest]) -> AsyncIterator[WatchRequest]:

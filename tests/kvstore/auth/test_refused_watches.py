@@ -56,13 +56,19 @@ def test_a_stream_is_served_once_authentication_is_disabled(server: Server) -> N
         assert watches.next().events[0].kv.key == b"k"
 
 
-def test_a_half_closed_stream_stays_open_until_there_are_too_many(server: Server, monkeypatch) -> None:
-    """jetcd takes the end of the stream that it has left for the end of its watch."""
+def test_a_half_closed_stream_ends_so_that_its_client_retries(server: Server) -> None:
+    with stream(server) as watches:
+        assert watches.begin(b"k").canceled
+        watches.half_close()
+        with pytest.raises(grpc.RpcError, match="user name is empty"):
+            watches.next()
+        assert watches.call.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def test_a_stream_stays_open_until_there_are_too_many(server: Server, monkeypatch) -> None:
     monkeypatch.setattr(guards, "IDLE_STREAMS_MAX", 2)
     with stream(server) as oldest:
-        oldest.create(b"k")
-        oldest.half_close()
-        assert oldest.next().canceled
+        assert oldest.begin(b"k").canceled
         with stream(server) as second, stream(server, server.token("ada")) as valid:
             assert second.begin(b"k").canceled and not valid.begin(b"a/1").canceled
             assert oldest.call.is_active()
