@@ -4,7 +4,9 @@
 # source: kvstore/pb/ack.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -24,5 +26,52 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x14kvstore/pb/ack.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"6\n\x07\x41\x63kRule\x12\r\n\x05label\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\r\"/\n\x08\x41\x63kRules\x12#\n\x05rules\x18\x01 \x03(\x0b\x32\x14.quorumlogpb.AckRule\"\xe9\x03\n\x0b\x41\x63kSettings\x12\x15\n\x08replicas\x18\x01 \x01(\rH\x00\x88\x01\x01\x12)\n\x05rules\x18\x02 \x01(\x0b\x32\x15.quorumlogpb.AckRulesH\x01\x88\x01\x01\x12)\n\x05stage\x18\x03 \x01(\x0e\x32\x15.quorumlogpb.AckStageH\x02\x88\x01\x01\x12\x1c\n\x0f\x63ounts_learners\x18\x04 \x01(\x08H\x03\x88\x01\x01\x12\x32\n\nwait_point\x18\x05 \x01(\x0e\x32\x19.quorumlogpb.AckWaitPointH\x04\x88\x01\x01\x12\x1c\n\x0fwait_timeout_ms\x18\x06 \x01(\rH\x05\x88\x01\x01\x12\x32\n\non_timeout\x18\x07 \x01(\x0e\x32\x19.quorumlogpb.AckOnTimeoutH\x06\x88\x01\x01\x12\x1c\n\x0fwait_no_replica\x18\x08 \x01(\x08H\x07\x88\x01\x01\x12\x1c\n\x0frecover_hold_ms\x18\t \x01(\rH\x08\x88\x01\x01\x42\x0b\n\t_replicasB\x08\n\x06_rulesB\x08\n\x06_stageB\x12\n\x10_counts_learnersB\r\n\x0b_wait_pointB\x12\n\x10_wait_timeout_msB\r\n\x0b_on_timeoutB\x12\n\x10_wait_no_replicaB\x12\n\x10_recover_hold_ms\"\'\n\x08\x41\x63kLabel\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\"\xc6\x02\n\tAckMember\x12\n\n\x02ID\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nis_learner\x18\x03 \x01(\x08\x12\x11\n\tis_leader\x18\x04 \x01(\x08\x12%\n\x06labels\x18\x05 \x03(\x0b\x32\x15.quorumlogpb.AckLabel\x12\x10\n\x08is_known\x18\x06 \x01(\x08\x12\x10\n\x08is_heard\x18\x07 \x01(\x08\x12\x17\n\x0fpersisted_index\x18\x08 \x01(\x04\x12\x15\n\rapplied_index\x18\t \x01(\x04\x12\x19\n\x11match_lag_entries\x18\n \x01(\x04\x12\x1c\n\x0fmatch_lag_bytes\x18\x0b \x01(\x04H\x00\x88\x01\x01\x12\x1c\n\x0flast_ack_age_ms\x18\x0c \x01(\x04H\x01\x88\x01\x01\x42\x12\n\x10_match_lag_bytesB\x12\n\x10_last_ack_age_ms\")\n\nAckCounter\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04\"\x0f\n\rAckGetRequest\"\xfa\x02\n\x0e\x41\x63kGetResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12*\n\x08settings\x18\x02 \x01(\x0b\x32\x18.quorumlogpb.AckSettings\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.quorumlogpb.AckState\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\'\n\x07members\x18\x05 \x03(\x0b\x32\x16.quorumlogpb.AckMember\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x0e\n\x06is_met\x18\x07 \x01(\x08\x12\r\n\x05\x61\x63ked\x18\x08 \x01(\r\x12)\n\x08\x63ounters\x18\t \x03(\x0b\x32\x17.quorumlogpb.AckCounter\x12&\n\x06health\x18\n \x01(\x0b\x32\x16.quorumlogpb.AckHealth\x12\'\n\x08recovery\x18\x0b \x01(\x0b\x32\x15.quorumlogpb.Recovery\"O\n\tAckHealth\x12\x13\n\x06is_met\x18\x01 \x01(\x08H\x00\x88\x01\x01\x12\x12\n\nblocked_by\x18\x02 \x03(\t\x12\x0e\n\x06reason\x18\x03 \x01(\tB\t\n\x07_is_met\"*\n\x08Recovery\x12\x0e\n\x06policy\x18\x01 \x01(\t\x12\x0e\n\x06report\x18\x02 \x01(\t\";\n\rAckSetRequest\x12*\n\x08settings\x18\x01 \x01(\x0b\x32\x18.quorumlogpb.AckSettings\"\x90\x01\n\x0e\x41\x63kSetResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12*\n\x08settings\x18\x02 \x01(\x0b\x32\x18.quorumlogpb.AckSettings\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.quorumlogpb.AckState\"H\n\x13\x41\x63kSetLabelsRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\x12%\n\x06labels\x18\x02 \x03(\x0b\x32\x15.quorumlogpb.AckLabel\"D\n\x14\x41\x63kSetLabelsResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"2\n\x13\x43onfirmWriteRequest\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"\xb5\x01\n\x14\x43onfirmWriteResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x34\n\x04\x66\x61te\x18\x02 \x01(\x0e\x32&.quorumlogpb.ConfirmWriteResponse.Fate\"9\n\x04\x46\x61te\x12\x0b\n\x07UNKNOWN\x10\x00\x12\r\n\tCOMMITTED\x10\x01\x12\x08\n\x04LOST\x10\x02\x12\x0b\n\x07PENDING\x10\x03*&\n\x08\x41\x63kStage\x12\r\n\tPERSISTED\x10\x00\x12\x0b\n\x07\x41PPLIED\x10\x01*1\n\x0c\x41\x63kWaitPoint\x12\x0f\n\x0b\x41\x46TER_APPLY\x10\x00\x12\x10\n\x0c\x42\x45\x46ORE_APPLY\x10\x01*%\n\x0c\x41\x63kOnTimeout\x12\x08\n\x04\x46\x41IL\x10\x00\x12\x0b\n\x07\x44\x45GRADE\x10\x01*;\n\x08\x41\x63kState\x12\x07\n\x03OFF\x10\x00\x12\x08\n\x04SYNC\x10\x01\x12\x0c\n\x08\x44\x45GRADED\x10\x02\x12\x0e\n\nRECOVERING\x10\x03\x32\xb4\x02\n\x03\x41\x63k\x12@\n\x03Get\x12\x1a.quorumlogpb.AckGetRequest\x1a\x1b.quorumlogpb.AckGetResponse\"\x00\x12@\n\x03Set\x12\x1a.quorumlogpb.AckSetRequest\x1a\x1b.quorumlogpb.AckSetResponse\"\x00\x12R\n\tSetLabels\x12 .quorumlogpb.AckSetLabelsRequest\x1a!.quorumlogpb.AckSetLabelsResponse\"\x00\x12U\n\x0c\x43onfirmWrite\x12 .quorumlogpb.ConfirmWriteRequest\x1a!.quorumlogpb.ConfirmWriteResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.ack_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_ACKSTAGE']._serialized_start=2180
+  _globals['_ACKSTAGE']._serialized_end=2218
+  _globals['_ACKWAITPOINT']._serialized_start=2220
+  _globals['_ACKWAITPOINT']._serialized_end=2269
+  _globals['_ACKONTIMEOUT']._serialized_start=2271
+  _globals['_ACKONTIMEOUT']._serialized_end=2308
+  _globals['_ACKSTATE']._serialized_start=2310
+  _globals['_ACKSTATE']._serialized_end=2369
+  _globals['_ACKRULE']._serialized_start=59
+  _globals['_ACKRULE']._serialized_end=113
+  _globals['_ACKRULES']._serialized_start=115
+  _globals['_ACKRULES']._serialized_end=162
+  _globals['_ACKSETTINGS']._serialized_start=165
+  _globals['_ACKSETTINGS']._serialized_end=654
+  _globals['_ACKLABEL']._serialized_start=656
+  _globals['_ACKLABEL']._serialized_end=695
+  _globals['_ACKMEMBER']._serialized_start=698
+  _globals['_ACKMEMBER']._serialized_end=1024
+  _globals['_ACKCOUNTER']._serialized_start=1026
+  _globals['_ACKCOUNTER']._serialized_end=1067
+  _globals['_ACKGETREQUEST']._serialized_start=1069
+  _globals['_ACKGETREQUEST']._serialized_end=1084
+  _globals['_ACKGETRESPONSE']._serialized_start=1087
+  _globals['_ACKGETRESPONSE']._serialized_end=1465
+  _globals['_ACKHEALTH']._serialized_start=1467
+  _globals['_ACKHEALTH']._serialized_end=1546
+  _globals['_RECOVERY']._serialized_start=1548
+  _globals['_RECOVERY']._serialized_end=1590
+  _globals['_ACKSETREQUEST']._serialized_start=1592
+  _globals['_ACKSETREQUEST']._serialized_end=1651
+  _globals['_ACKSETRESPONSE']._serialized_start=1654
+  _globals['_ACKSETRESPONSE']._serialized_end=1798
+  _globals['_ACKSETLABELSREQUEST']._serialized_start=1800
+  _globals['_ACKSETLABELSREQUEST']._serialized_end=1872
+  _globals['_ACKSETLABELSRESPONSE']._serialized_start=1874
+  _globals['_ACKSETLABELSRESPONSE']._serialized_end=1942
+  _globals['_CONFIRMWRITEREQUEST']._serialized_start=1944
+  _globals['_CONFIRMWRITEREQUEST']._serialized_end=1994
+  _globals['_CONFIRMWRITERESPONSE']._serialized_start=1997
+  _globals['_CONFIRMWRITERESPONSE']._serialized_end=2178
+  _globals['_CONFIRMWRITERESPONSE_FATE']._serialized_start=2121
+  _globals['_CONFIRMWRITERESPONSE_FATE']._serialized_end=2178
+  _globals['_ACK']._serialized_start=2372
+  _globals['_ACK']._serialized_end=2680
 # @@protoc_insertion_point(module_scope)

@@ -42,6 +42,9 @@ RECOVERING: AckState
 
 class AckRule(_message.Message):
     __slots__ = ("label", "value", "count")
+    LABEL_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     label: str
     value: str
     count: int
@@ -49,11 +52,21 @@ class AckRule(_message.Message):
 
 class AckRules(_message.Message):
     __slots__ = ("rules",)
+    RULES_FIELD_NUMBER: _ClassVar[int]
     rules: _containers.RepeatedCompositeFieldContainer[AckRule]
     def __init__(self, rules: _Optional[_Iterable[_Union[AckRule, _Mapping]]] = ...) -> None: ...
 
 class AckSettings(_message.Message):
     __slots__ = ("replicas", "rules", "stage", "counts_learners", "wait_point", "wait_timeout_ms", "on_timeout", "wait_no_replica", "recover_hold_ms")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    RULES_FIELD_NUMBER: _ClassVar[int]
+    STAGE_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    WAIT_POINT_FIELD_NUMBER: _ClassVar[int]
+    WAIT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    ON_TIMEOUT_FIELD_NUMBER: _ClassVar[int]
+    WAIT_NO_REPLICA_FIELD_NUMBER: _ClassVar[int]
+    RECOVER_HOLD_MS_FIELD_NUMBER: _ClassVar[int]
     replicas: int
     rules: AckRules
     stage: AckStage
@@ -67,12 +80,26 @@ class AckSettings(_message.Message):
 
 class AckLabel(_message.Message):
     __slots__ = ("name", "value")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
     name: str
     value: str
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
 
 class AckMember(_message.Message):
     __slots__ = ("ID", "name", "is_learner", "is_leader", "labels", "is_known", "is_heard", "persisted_index", "applied_index", "match_lag_entries", "match_lag_bytes", "last_ack_age_ms")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    IS_LEARNER_FIELD_NUMBER: _ClassVar[int]
+    IS_LEADER_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
+    IS_KNOWN_FIELD_NUMBER: _ClassVar[int]
+    IS_HEARD_FIELD_NUMBER: _ClassVar[int]
+    PERSISTED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    MATCH_LAG_ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    MATCH_LAG_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LAST_ACK_AGE_MS_FIELD_NUMBER: _ClassVar[int]
     ID: int
     name: str
     is_learner: bool
@@ -89,6 +116,8 @@ class AckMember(_message.Message):
 
 class AckCounter(_message.Message):
     __slots__ = ("name", "value")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
     name: str
     value: int
     def __init__(self, name: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
@@ -99,6 +128,17 @@ class AckGetRequest(_message.Message):
 
 class AckGetResponse(_message.Message):
     __slots__ = ("header", "settings", "state", "leader", "members", "commit_index", "is_met", "acked", "counters", "health", "recovery")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
+    IS_MET_FIELD_NUMBER: _ClassVar[int]
+    ACKED_FIELD_NUMBER: _ClassVar[int]
+    COUNTERS_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     settings: AckSettings
     state: AckState
@@ -114,6 +154,9 @@ class AckGetResponse(_message.Message):
 
 class AckHealth(_message.Message):
     __slots__ = ("is_met", "blocked_by", "reason")
+    IS_MET_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_BY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     is_met: bool
     blocked_by: _containers.RepeatedScalarFieldContainer[str]
     reason: str
@@ -121,17 +164,23 @@ class AckHealth(_message.Message):
 
 class Recovery(_message.Message):
     __slots__ = ("policy", "report")
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    REPORT_FIELD_NUMBER: _ClassVar[int]
     policy: str
     report: str
     def __init__(self, policy: _Optional[str] = ..., report: _Optional[str] = ...) -> None: ...
 
 class AckSetRequest(_message.Message):
     __slots__ = ("settings",)
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     settings: AckSettings
     def __init__(self, settings: _Optional[_Union[AckSettings, _Mapping]] = ...) -> None: ...
 
 class AckSetResponse(_message.Message):
     __slots__ = ("header", "settings", "state")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     settings: AckSettings
     state: AckState
@@ -139,17 +188,22 @@ class AckSetResponse(_message.Message):
 
 class AckSetLabelsRequest(_message.Message):
     __slots__ = ("ID", "labels")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
     ID: int
     labels: _containers.RepeatedCompositeFieldContainer[AckLabel]
     def __init__(self, ID: _Optional[int] = ..., labels: _Optional[_Iterable[_Union[AckLabel, _Mapping]]] = ...) -> None: ...
 
 class AckSetLabelsResponse(_message.Message):
     __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class ConfirmWriteRequest(_message.Message):
     __slots__ = ("term", "index")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
     term: int
     index: int
     def __init__(self, term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
@@ -166,6 +220,8 @@ class ConfirmWriteResponse(_message.Message):
     COMMITTED: ConfirmWriteResponse.Fate
     LOST: ConfirmWriteResponse.Fate
     PENDING: ConfirmWriteResponse.Fate
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    FATE_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     fate: ConfirmWriteResponse.Fate
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., fate: _Optional[_Union[ConfirmWriteResponse.Fate, str]] = ...) -> None: ...

@@ -9,12 +9,17 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class ArchiveLogRequest(_message.Message):
     __slots__ = ("after", "is_up_to_date")
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    IS_UP_TO_DATE_FIELD_NUMBER: _ClassVar[int]
     after: int
     is_up_to_date: bool
     def __init__(self, after: _Optional[int] = ..., is_up_to_date: _Optional[bool] = ...) -> None: ...
 
 class ArchiveLogResponse(_message.Message):
     __slots__ = ("header", "origin", "record")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     origin: ArchiveOrigin
     record: ArchiveRecord
@@ -26,12 +31,17 @@ class ArchiveBaseRequest(_message.Message):
 
 class ArchiveBaseResponse(_message.Message):
     __slots__ = ("header", "chunk")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
     header: ArchiveHeader
     chunk: bytes
     def __init__(self, header: _Optional[_Union[ArchiveHeader, _Mapping]] = ..., chunk: _Optional[bytes] = ...) -> None: ...
 
 class ArchiveOrigin(_message.Message):
     __slots__ = ("cluster_id", "members", "parent_cluster_id")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    PARENT_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[ArchiveMember]
     parent_cluster_id: int
@@ -39,12 +49,23 @@ class ArchiveOrigin(_message.Message):
 
 class ArchiveMember(_message.Message):
     __slots__ = ("id", "incarnation")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     id: int
     incarnation: int
     def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class ArchiveHeader(_message.Message):
     __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from", "ack_policy", "directory_id", "first_number")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FROM_FIELD_NUMBER: _ClassVar[int]
+    ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
+    DIRECTORY_ID_FIELD_NUMBER: _ClassVar[int]
+    FIRST_NUMBER_FIELD_NUMBER: _ClassVar[int]
     version: int
     origin: ArchiveOrigin
     index: int
@@ -58,6 +79,11 @@ class ArchiveHeader(_message.Message):
 
 class ArchiveRecord(_message.Message):
     __slots__ = ("commands", "index", "revision", "time_ms", "ack_policy")
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
     commands: _containers.RepeatedCompositeFieldContainer[ArchivedCommand]
     index: int
     revision: int
@@ -67,6 +93,9 @@ class ArchiveRecord(_message.Message):
 
 class ArchivedCommand(_message.Message):
     __slots__ = ("index", "term", "data")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
     index: int
     term: int
     data: bytes

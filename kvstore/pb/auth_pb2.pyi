@@ -9,11 +9,16 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class UserAddOptions(_message.Message):
     __slots__ = ("no_password",)
+    NO_PASSWORD_FIELD_NUMBER: _ClassVar[int]
     no_password: bool
     def __init__(self, no_password: _Optional[bool] = ...) -> None: ...
 
 class User(_message.Message):
     __slots__ = ("name", "password", "roles", "options")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
     name: bytes
     password: bytes
     roles: _containers.RepeatedScalarFieldContainer[str]
@@ -30,6 +35,9 @@ class Permission(_message.Message):
     READ: Permission.Type
     WRITE: Permission.Type
     READWRITE: Permission.Type
+    PERMTYPE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
     permType: Permission.Type
     key: bytes
     range_end: bytes
@@ -37,6 +45,8 @@ class Permission(_message.Message):
 
 class Role(_message.Message):
     __slots__ = ("name", "keyPermission")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KEYPERMISSION_FIELD_NUMBER: _ClassVar[int]
     name: bytes
     keyPermission: _containers.RepeatedCompositeFieldContainer[Permission]
     def __init__(self, name: _Optional[bytes] = ..., keyPermission: _Optional[_Iterable[_Union[Permission, _Mapping]]] = ...) -> None: ...

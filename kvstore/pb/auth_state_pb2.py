@@ -4,7 +4,9 @@
 # source: kvstore/pb/auth_state.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -25,5 +27,20 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x1bkvstore/pb/auth_state.proto\x12\x0bquorumlogpb\x1a\x15kvstore/pb/auth.proto\x1a\x14kvstore/pb/rpc.proto\"\x85\x01\n\tAuthState\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x11\n\ttoken_key\x18\x03 \x01(\x0c\x12 \n\x05users\x18\x04 \x03(\x0b\x32\x11.quorumlogpb.User\x12 \n\x05roles\x18\x05 \x03(\x0b\x32\x11.quorumlogpb.Role\"U\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rpassword_hash\x18\x02 \x01(\x0c\x12\x19\n\x11password_revision\x18\x03 \x01(\x04\x12\r\n\x05roles\x18\x04 \x03(\t\"=\n\x04Role\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\'\n\x0bpermissions\x18\x02 \x03(\x0b\x32\x12.authpb.Permission\"\xc7\x05\n\x0b\x41uthCommand\x12%\n\x06\x65nable\x18\x01 \x01(\x0b\x32\x13.quorumlogpb.EnableH\x00\x12\x33\n\x07\x64isable\x18\x02 \x01(\x0b\x32 .etcdserverpb.AuthDisableRequestH\x00\x12\x13\n\ttoken_key\x18\x03 \x01(\x0cH\x00\x12,\n\x08user_add\x18\x04 \x01(\x0b\x32\x18.quorumlogpb.CredentialsH\x00\x12\x38\n\x14user_change_password\x18\x05 \x01(\x0b\x32\x18.quorumlogpb.CredentialsH\x00\x12:\n\x0buser_delete\x18\x06 \x01(\x0b\x32#.etcdserverpb.AuthUserDeleteRequestH\x00\x12\x41\n\x0fuser_grant_role\x18\x07 \x01(\x0b\x32&.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12\x43\n\x10user_revoke_role\x18\x08 \x01(\x0b\x32\'.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12\x34\n\x08role_add\x18\t \x01(\x0b\x32 .etcdserverpb.AuthRoleAddRequestH\x00\x12:\n\x0brole_delete\x18\n \x01(\x0b\x32#.etcdserverpb.AuthRoleDeleteRequestH\x00\x12M\n\x15role_grant_permission\x18\x0b \x01(\x0b\x32,.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12O\n\x16role_revoke_permission\x18\x0c \x01(\x0b\x32-.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x42\t\n\x07\x63ommand\"\x1b\n\x06\x45nable\x12\x11\n\ttoken_key\x18\x01 \x01(\x0c\"2\n\x0b\x43redentials\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\rpassword_hash\x18\x02 \x01(\x0c\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.auth_state_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_AUTHSTATE']._serialized_start=90
+  _globals['_AUTHSTATE']._serialized_end=223
+  _globals['_USER']._serialized_start=225
+  _globals['_USER']._serialized_end=310
+  _globals['_ROLE']._serialized_start=312
+  _globals['_ROLE']._serialized_end=373
+  _globals['_AUTHCOMMAND']._serialized_start=376
+  _globals['_AUTHCOMMAND']._serialized_end=1087
+  _globals['_ENABLE']._serialized_start=1089
+  _globals['_ENABLE']._serialized_end=1116
+  _globals['_CREDENTIALS']._serialized_start=1118
+  _globals['_CREDENTIALS']._serialized_end=1168
 # @@protoc_insertion_point(module_scope)

@@ -10,6 +10,11 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class AuthState(_message.Message):
     __slots__ = ("enabled", "revision", "token_key", "users", "roles")
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_KEY_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     revision: int
     token_key: bytes
@@ -19,6 +24,10 @@ class AuthState(_message.Message):
 
 class User(_message.Message):
     __slots__ = ("name", "password_hash", "password_revision", "roles")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_HASH_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
     name: str
     password_hash: bytes
     password_revision: int
@@ -27,12 +36,26 @@ class User(_message.Message):
 
 class Role(_message.Message):
     __slots__ = ("name", "permissions")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PERMISSIONS_FIELD_NUMBER: _ClassVar[int]
     name: str
     permissions: _containers.RepeatedCompositeFieldContainer[_auth_pb2.Permission]
     def __init__(self, name: _Optional[str] = ..., permissions: _Optional[_Iterable[_Union[_auth_pb2.Permission, _Mapping]]] = ...) -> None: ...
 
 class AuthCommand(_message.Message):
     __slots__ = ("enable", "disable", "token_key", "user_add", "user_change_password", "user_delete", "user_grant_role", "user_revoke_role", "role_add", "role_delete", "role_grant_permission", "role_revoke_permission")
+    ENABLE_FIELD_NUMBER: _ClassVar[int]
+    DISABLE_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_KEY_FIELD_NUMBER: _ClassVar[int]
+    USER_ADD_FIELD_NUMBER: _ClassVar[int]
+    USER_CHANGE_PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    USER_DELETE_FIELD_NUMBER: _ClassVar[int]
+    USER_GRANT_ROLE_FIELD_NUMBER: _ClassVar[int]
+    USER_REVOKE_ROLE_FIELD_NUMBER: _ClassVar[int]
+    ROLE_ADD_FIELD_NUMBER: _ClassVar[int]
+    ROLE_DELETE_FIELD_NUMBER: _ClassVar[int]
+    ROLE_GRANT_PERMISSION_FIELD_NUMBER: _ClassVar[int]
+    ROLE_REVOKE_PERMISSION_FIELD_NUMBER: _ClassVar[int]
     enable: Enable
     disable: _rpc_pb2.AuthDisableRequest
     token_key: bytes
@@ -49,11 +72,14 @@ class AuthCommand(_message.Message):
 
 class Enable(_message.Message):
     __slots__ = ("token_key",)
+    TOKEN_KEY_FIELD_NUMBER: _ClassVar[int]
     token_key: bytes
     def __init__(self, token_key: _Optional[bytes] = ...) -> None: ...
 
 class Credentials(_message.Message):
     __slots__ = ("name", "password_hash")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_HASH_FIELD_NUMBER: _ClassVar[int]
     name: str
     password_hash: bytes
     def __init__(self, name: _Optional[str] = ..., password_hash: _Optional[bytes] = ...) -> None: ...

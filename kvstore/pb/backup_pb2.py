@@ -4,7 +4,9 @@
 # source: kvstore/pb/backup.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -23,5 +25,14 @@ from kvstore.pb import pool as _pool
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x17kvstore/pb/backup.proto\x12\x0bquorumlogpb\",\n\x0fSnapshotRequest\x12\x19\n\x11\x61\x63\x63\x65pts_version_2\x18\x01 \x01(\x08\" \n\x10SnapshotResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32Z\n\x0bMaintenance\x12K\n\x08Snapshot\x12\x1c.quorumlogpb.SnapshotRequest\x1a\x1d.quorumlogpb.SnapshotResponse\"\x00\x30\x01\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.backup_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_SNAPSHOTREQUEST']._serialized_start=40
+  _globals['_SNAPSHOTREQUEST']._serialized_end=84
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=86
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=118
+  _globals['_MAINTENANCE']._serialized_start=120
+  _globals['_MAINTENANCE']._serialized_end=210
 # @@protoc_insertion_point(module_scope)

@@ -4,7 +4,9 @@
 # source: kvstore/pb/cluster.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -24,5 +26,14 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/cluster.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"4\n\x14MemberReplaceRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\x12\x10\n\x08peerURLs\x18\x02 \x03(\t\"\x92\x01\n\x15MemberReplaceResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12$\n\x06member\x18\x02 \x01(\x0b\x32\x14.etcdserverpb.Member\x12%\n\x07members\x18\x03 \x03(\x0b\x32\x14.etcdserverpb.Member2c\n\x07\x43luster\x12X\n\rMemberReplace\x12!.quorumlogpb.MemberReplaceRequest\x1a\".quorumlogpb.MemberReplaceResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.cluster_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_MEMBERREPLACEREQUEST']._serialized_start=63
+  _globals['_MEMBERREPLACEREQUEST']._serialized_end=115
+  _globals['_MEMBERREPLACERESPONSE']._serialized_start=118
+  _globals['_MEMBERREPLACERESPONSE']._serialized_end=264
+  _globals['_CLUSTER']._serialized_start=266
+  _globals['_CLUSTER']._serialized_end=365
 # @@protoc_insertion_point(module_scope)

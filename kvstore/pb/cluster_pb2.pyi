@@ -9,12 +9,17 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class MemberReplaceRequest(_message.Message):
     __slots__ = ("ID", "peerURLs")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PEERURLS_FIELD_NUMBER: _ClassVar[int]
     ID: int
     peerURLs: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, ID: _Optional[int] = ..., peerURLs: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MemberReplaceResponse(_message.Message):
     __slots__ = ("header", "member", "members")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     member: _rpc_pb2.Member
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]

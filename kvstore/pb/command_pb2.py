@@ -4,7 +4,9 @@
 # source: kvstore/pb/command.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -24,5 +26,32 @@ from kvstore.pb import ack_pb2 as kvstore_dot_pb_dot_ack__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/command.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/ack.proto\"\x1b\n\x0bPutsRequest\x12\x0c\n\x04puts\x18\x01 \x03(\x0c\"\x1b\n\x0bTxnsRequest\x12\x0c\n\x04txns\x18\x01 \x03(\x0c\"!\n\rWritesRequest\x12\x10\n\x08\x63ommands\x18\x01 \x03(\x0c\"/\n\x0eSessionCommand\x12\x0c\n\x04tags\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\"r\n\x0e\x43heckedCommand\x12\x15\n\rauth_revision\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\x10\n\x08lease_id\x18\x03 \x01(\x03\x12\x13\n\x0brange_start\x18\x04 \x01(\x0c\x12\x11\n\trange_end\x18\x05 \x01(\x0c\"\xc1\x04\n\x0ePublishRequest\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x15\n\rcommand_kinds\x18\x04 \x01(\x0c\x12\x12\n\ncomparison\x18\x05 \x01(\x04\x12\x10\n\x08\x63ompared\x18\x06 \x01(\x04\x12\x12\n\nstate_hash\x18\x07 \x01(\x07\x12\x11\n\thash_form\x18\x08 \x01(\r\x12\x10\n\x08shortage\x18\t \x01(\r\x12\x12\n\nroom_bytes\x18\x0b \x01(\x04\x12\x18\n\x10\x63oordinator_urls\x18\r \x03(\t\x12\x12\n\netcd_patch\x18\x0e \x01(\r\x12\'\n\x08recovery\x18\x0f \x01(\x0b\x32\x15.quorumlogpb.Recovery\x12\x1e\n\x16has_dismissed_recovery\x18\x10 \x01(\x08\x12\x16\n\x0ejournal_format\x18\x11 \x01(\r\x12\x1e\n\x16room_until_aside_bytes\x18\x14 \x01(\x04\x12\x15\n\ris_collecting\x18\x16 \x01(\x08\x12\x19\n\x11parent_cluster_id\x18\x19 \x01(\x04\x12\x16\n\x0eknows_journals\x18\x0c \x01(\x08\x12\x1c\n\x14predates_value_files\x18\x13 \x01(\x08\x12\x1f\n\x17supports_stepping_aside\x18\x15 \x01(\x08\x12%\n\x07packing\x18\x17 \x01(\x0e\x32\x14.quorumlogpb.PackingJ\x04\x08\n\x10\x0bJ\x04\x08\x12\x10\x13J\x04\x08\x18\x10\x19\"\x0f\n\rFormatCommand\"\xca\x01\n\x0cLeaseCommand\x12(\n\x05grant\x18\x01 \x01(\x0b\x32\x17.quorumlogpb.LeaseGrantH\x00\x12\x10\n\x06revoke\x18\x02 \x01(\x03H\x00\x12$\n\x05renew\x18\x03 \x01(\x0b\x32\x13.quorumlogpb.LeasesH\x00\x12&\n\x04time\x18\x04 \x01(\x0b\x32\x16.quorumlogpb.LeaseTimeH\x00\x12%\n\x06\x65xpire\x18\x05 \x01(\x0b\x32\x13.quorumlogpb.LeasesH\x00\x42\t\n\x07\x63ommand\"\'\n\nLeaseGrant\x12\n\n\x02id\x18\x01 \x01(\x03\x12\r\n\x05ttl_s\x18\x02 \x01(\x03\"\x15\n\x06Leases\x12\x0b\n\x03ids\x18\x01 \x03(\x10\"+\n\tLeaseTime\x12\x0f\n\x07\x66rom_ms\x18\x01 \x01(\x04\x12\r\n\x05to_ms\x18\x02 \x01(\x04*?\n\x07Packing\x12\x13\n\x0fPACKING_UNKNOWN\x10\x00\x12\x13\n\x0fPACKING_ALLOWED\x10\x03\"\x04\x08\x01\x10\x01\"\x04\x08\x02\x10\x02\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.command_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_PACKING']._serialized_start=1232
+  _globals['_PACKING']._serialized_end=1295
+  _globals['_PUTSREQUEST']._serialized_start=63
+  _globals['_PUTSREQUEST']._serialized_end=90
+  _globals['_TXNSREQUEST']._serialized_start=92
+  _globals['_TXNSREQUEST']._serialized_end=119
+  _globals['_WRITESREQUEST']._serialized_start=121
+  _globals['_WRITESREQUEST']._serialized_end=154
+  _globals['_SESSIONCOMMAND']._serialized_start=156
+  _globals['_SESSIONCOMMAND']._serialized_end=203
+  _globals['_CHECKEDCOMMAND']._serialized_start=205
+  _globals['_CHECKEDCOMMAND']._serialized_end=319
+  _globals['_PUBLISHREQUEST']._serialized_start=322
+  _globals['_PUBLISHREQUEST']._serialized_end=899
+  _globals['_FORMATCOMMAND']._serialized_start=901
+  _globals['_FORMATCOMMAND']._serialized_end=916
+  _globals['_LEASECOMMAND']._serialized_start=919
+  _globals['_LEASECOMMAND']._serialized_end=1121
+  _globals['_LEASEGRANT']._serialized_start=1123
+  _globals['_LEASEGRANT']._serialized_end=1162
+  _globals['_LEASES']._serialized_start=1164
+  _globals['_LEASES']._serialized_end=1185
+  _globals['_LEASETIME']._serialized_start=1187
+  _globals['_LEASETIME']._serialized_end=1230
 # @@protoc_insertion_point(module_scope)

@@ -17,27 +17,37 @@ PACKING_ALLOWED: Packing
 
 class PutsRequest(_message.Message):
     __slots__ = ("puts",)
+    PUTS_FIELD_NUMBER: _ClassVar[int]
     puts: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, puts: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class TxnsRequest(_message.Message):
     __slots__ = ("txns",)
+    TXNS_FIELD_NUMBER: _ClassVar[int]
     txns: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, txns: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class WritesRequest(_message.Message):
     __slots__ = ("commands",)
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
     commands: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, commands: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class SessionCommand(_message.Message):
     __slots__ = ("tags", "command")
+    TAGS_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
     tags: bytes
     command: bytes
     def __init__(self, tags: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
 
 class CheckedCommand(_message.Message):
     __slots__ = ("auth_revision", "command", "lease_id", "range_start", "range_end")
+    AUTH_REVISION_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    RANGE_START_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
     auth_revision: int
     command: bytes
     lease_id: int
@@ -47,6 +57,28 @@ class CheckedCommand(_message.Message):
 
 class PublishRequest(_message.Message):
     __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "shortage", "room_bytes", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "room_until_aside_bytes", "is_collecting", "parent_cluster_id", "knows_journals", "predates_value_files", "supports_stepping_aside", "packing")
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_KINDS_FIELD_NUMBER: _ClassVar[int]
+    COMPARISON_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_FIELD_NUMBER: _ClassVar[int]
+    STATE_HASH_FIELD_NUMBER: _ClassVar[int]
+    HASH_FORM_FIELD_NUMBER: _ClassVar[int]
+    SHORTAGE_FIELD_NUMBER: _ClassVar[int]
+    ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COORDINATOR_URLS_FIELD_NUMBER: _ClassVar[int]
+    ETCD_PATCH_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_FIELD_NUMBER: _ClassVar[int]
+    HAS_DISMISSED_RECOVERY_FIELD_NUMBER: _ClassVar[int]
+    JOURNAL_FORMAT_FIELD_NUMBER: _ClassVar[int]
+    ROOM_UNTIL_ASIDE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_COLLECTING_FIELD_NUMBER: _ClassVar[int]
+    PARENT_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_JOURNALS_FIELD_NUMBER: _ClassVar[int]
+    PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
+    PACKING_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -77,6 +109,11 @@ class FormatCommand(_message.Message):
 
 class LeaseCommand(_message.Message):
     __slots__ = ("grant", "revoke", "renew", "time", "expire")
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    REVOKE_FIELD_NUMBER: _ClassVar[int]
+    RENEW_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_FIELD_NUMBER: _ClassVar[int]
     grant: LeaseGrant
     revoke: int
     renew: Leases
@@ -86,17 +123,22 @@ class LeaseCommand(_message.Message):
 
 class LeaseGrant(_message.Message):
     __slots__ = ("id", "ttl_s")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    TTL_S_FIELD_NUMBER: _ClassVar[int]
     id: int
     ttl_s: int
     def __init__(self, id: _Optional[int] = ..., ttl_s: _Optional[int] = ...) -> None: ...
 
 class Leases(_message.Message):
     __slots__ = ("ids",)
+    IDS_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeaseTime(_message.Message):
     __slots__ = ("from_ms", "to_ms")
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
     from_ms: int
     to_ms: int
     def __init__(self, from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ...) -> None: ...

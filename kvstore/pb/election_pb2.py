@@ -4,7 +4,9 @@
 # source: kvstore/pb/election.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -25,5 +27,28 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x19kvstore/pb/election.proto\x12\x0cv3electionpb\x1a\x13kvstore/pb/kv.proto\x1a\x14kvstore/pb/rpc.proto\"=\n\x0f\x43\x61mpaignRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\x12\r\n\x05value\x18\x03 \x01(\x0c\"i\n\x10\x43\x61mpaignResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\'\n\x06leader\x18\x02 \x01(\x0b\x32\x17.v3electionpb.LeaderKey\"B\n\tLeaderKey\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x0b\n\x03rev\x18\x03 \x01(\x03\x12\r\n\x05lease\x18\x04 \x01(\x03\"\x1d\n\rLeaderRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\"\\\n\x0eLeaderResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x1c\n\x02kv\x18\x02 \x01(\x0b\x32\x10.mvccpb.KeyValue\"8\n\rResignRequest\x12\'\n\x06leader\x18\x01 \x01(\x0b\x32\x17.v3electionpb.LeaderKey\">\n\x0eResignResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\"I\n\x0fProclaimRequest\x12\'\n\x06leader\x18\x01 \x01(\x0b\x32\x17.v3electionpb.LeaderKey\x12\r\n\x05value\x18\x02 \x01(\x0c\"@\n\x10ProclaimResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader2\xfc\x02\n\x08\x45lection\x12K\n\x08\x43\x61mpaign\x12\x1d.v3electionpb.CampaignRequest\x1a\x1e.v3electionpb.CampaignResponse\"\x00\x12K\n\x08Proclaim\x12\x1d.v3electionpb.ProclaimRequest\x1a\x1e.v3electionpb.ProclaimResponse\"\x00\x12\x45\n\x06Leader\x12\x1b.v3electionpb.LeaderRequest\x1a\x1c.v3electionpb.LeaderResponse\"\x00\x12H\n\x07Observe\x12\x1b.v3electionpb.LeaderRequest\x1a\x1c.v3electionpb.LeaderResponse\"\x00\x30\x01\x12\x45\n\x06Resign\x12\x1b.v3electionpb.ResignRequest\x1a\x1c.v3electionpb.ResignResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.election_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_CAMPAIGNREQUEST']._serialized_start=86
+  _globals['_CAMPAIGNREQUEST']._serialized_end=147
+  _globals['_CAMPAIGNRESPONSE']._serialized_start=149
+  _globals['_CAMPAIGNRESPONSE']._serialized_end=254
+  _globals['_LEADERKEY']._serialized_start=256
+  _globals['_LEADERKEY']._serialized_end=322
+  _globals['_LEADERREQUEST']._serialized_start=324
+  _globals['_LEADERREQUEST']._serialized_end=353
+  _globals['_LEADERRESPONSE']._serialized_start=355
+  _globals['_LEADERRESPONSE']._serialized_end=447
+  _globals['_RESIGNREQUEST']._serialized_start=449
+  _globals['_RESIGNREQUEST']._serialized_end=505
+  _globals['_RESIGNRESPONSE']._serialized_start=507
+  _globals['_RESIGNRESPONSE']._serialized_end=569
+  _globals['_PROCLAIMREQUEST']._serialized_start=571
+  _globals['_PROCLAIMREQUEST']._serialized_end=644
+  _globals['_PROCLAIMRESPONSE']._serialized_start=646
+  _globals['_PROCLAIMRESPONSE']._serialized_end=710
+  _globals['_ELECTION']._serialized_start=713
+  _globals['_ELECTION']._serialized_end=1093
 # @@protoc_insertion_point(module_scope)

@@ -4,7 +4,9 @@
 # source: kvstore/pb/history.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -24,5 +26,18 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/history.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"*\n\x16HistoryReadableRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"Y\n\x17HistoryReadableResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08readable\x18\x02 \x01(\x08\"\x16\n\x14HistorySourceRequest\"k\n\x15HistorySourceResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x12\n\ncluster_id\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\x32\xb5\x01\n\x07History\x12W\n\x08Readable\x12#.quorumlogpb.HistoryReadableRequest\x1a$.quorumlogpb.HistoryReadableResponse\"\x00\x12Q\n\x06Source\x12!.quorumlogpb.HistorySourceRequest\x1a\".quorumlogpb.HistorySourceResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.history_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_HISTORYREADABLEREQUEST']._serialized_start=63
+  _globals['_HISTORYREADABLEREQUEST']._serialized_end=105
+  _globals['_HISTORYREADABLERESPONSE']._serialized_start=107
+  _globals['_HISTORYREADABLERESPONSE']._serialized_end=196
+  _globals['_HISTORYSOURCEREQUEST']._serialized_start=198
+  _globals['_HISTORYSOURCEREQUEST']._serialized_end=220
+  _globals['_HISTORYSOURCERESPONSE']._serialized_start=222
+  _globals['_HISTORYSOURCERESPONSE']._serialized_end=329
+  _globals['_HISTORY']._serialized_start=332
+  _globals['_HISTORY']._serialized_end=513
 # @@protoc_insertion_point(module_scope)

@@ -8,11 +8,14 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class HistoryReadableRequest(_message.Message):
     __slots__ = ("revision",)
+    REVISION_FIELD_NUMBER: _ClassVar[int]
     revision: int
     def __init__(self, revision: _Optional[int] = ...) -> None: ...
 
 class HistoryReadableResponse(_message.Message):
     __slots__ = ("header", "readable")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    READABLE_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     readable: bool
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., readable: _Optional[bool] = ...) -> None: ...
@@ -23,6 +26,9 @@ class HistorySourceRequest(_message.Message):
 
 class HistorySourceResponse(_message.Message):
     __slots__ = ("header", "cluster_id", "revision")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     cluster_id: int
     revision: int

@@ -4,7 +4,9 @@
 # source: kvstore/pb/kv.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -23,5 +25,14 @@ from kvstore.pb import pool as _pool
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x13kvstore/pb/kv.proto\x12\x06mvccpb\"u\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x17\n\x0f\x63reate_revision\x18\x02 \x01(\x03\x12\x14\n\x0cmod_revision\x18\x03 \x01(\x03\x12\x0f\n\x07version\x18\x04 \x01(\x03\x12\r\n\x05value\x18\x05 \x01(\x0c\x12\r\n\x05lease\x18\x06 \x01(\x03\"\x91\x01\n\x05\x45vent\x12%\n\x04type\x18\x01 \x01(\x0e\x32\x17.mvccpb.Event.EventType\x12\x1c\n\x02kv\x18\x02 \x01(\x0b\x32\x10.mvccpb.KeyValue\x12!\n\x07prev_kv\x18\x03 \x01(\x0b\x32\x10.mvccpb.KeyValue\" \n\tEventType\x12\x07\n\x03PUT\x10\x00\x12\n\n\x06\x44\x45LETE\x10\x01\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.kv_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_KEYVALUE']._serialized_start=31
+  _globals['_KEYVALUE']._serialized_end=148
+  _globals['_EVENT']._serialized_start=151
+  _globals['_EVENT']._serialized_end=296
+  _globals['_EVENT_EVENTTYPE']._serialized_start=264
+  _globals['_EVENT_EVENTTYPE']._serialized_end=296
 # @@protoc_insertion_point(module_scope)

@@ -6,6 +6,9 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class Lease(_message.Message):
     __slots__ = ("ID", "TTL", "RemainingTTL")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    REMAININGTTL_FIELD_NUMBER: _ClassVar[int]
     ID: int
     TTL: int
     RemainingTTL: int

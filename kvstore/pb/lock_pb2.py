@@ -4,7 +4,9 @@
 # source: kvstore/pb/lock.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -24,5 +26,18 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x15kvstore/pb/lock.proto\x12\x08v3lockpb\x1a\x14kvstore/pb/rpc.proto\"*\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\"Y\n\x0cLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x0e\n\x05token\x18\xe9\x07 \x01(\x03\"\x1c\n\rUnlockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\">\n\x0eUnlockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader2~\n\x04Lock\x12\x37\n\x04Lock\x12\x15.v3lockpb.LockRequest\x1a\x16.v3lockpb.LockResponse\"\x00\x12=\n\x06Unlock\x12\x17.v3lockpb.UnlockRequest\x1a\x18.v3lockpb.UnlockResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.lock_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_LOCKREQUEST']._serialized_start=57
+  _globals['_LOCKREQUEST']._serialized_end=99
+  _globals['_LOCKRESPONSE']._serialized_start=101
+  _globals['_LOCKRESPONSE']._serialized_end=190
+  _globals['_UNLOCKREQUEST']._serialized_start=192
+  _globals['_UNLOCKREQUEST']._serialized_end=220
+  _globals['_UNLOCKRESPONSE']._serialized_start=222
+  _globals['_UNLOCKRESPONSE']._serialized_end=284
+  _globals['_LOCK']._serialized_start=286
+  _globals['_LOCK']._serialized_end=412
 # @@protoc_insertion_point(module_scope)

@@ -8,12 +8,17 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 class LockRequest(_message.Message):
     __slots__ = ("name", "lease")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     name: bytes
     lease: int
     def __init__(self, name: _Optional[bytes] = ..., lease: _Optional[int] = ...) -> None: ...
 
 class LockResponse(_message.Message):
     __slots__ = ("header", "key", "token")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     key: bytes
     token: int
@@ -21,10 +26,12 @@ class LockResponse(_message.Message):
 
 class UnlockRequest(_message.Message):
     __slots__ = ("key",)
+    KEY_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     def __init__(self, key: _Optional[bytes] = ...) -> None: ...
 
 class UnlockResponse(_message.Message):
     __slots__ = ("header",)
+    HEADER_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...

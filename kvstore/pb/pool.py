@@ -19,13 +19,16 @@ POOL: Final = DescriptorPool()
 
 
 def define_types(file: FileDescriptor, module_name: str, namespace: dict[str, Any]) -> None:
-    """Add the enums and message classes of a file to the namespace of its generated module.
+    """Add the enums, services and message classes of a file to the namespace of its generated module.
 
     This replaces protobuf's `BuildTopDescriptorsAndMessages`, which under the pure-Python implementation
     registers each message in the default pool."""
     for name, enum in file.enum_types_by_name.items():
+        namespace[f"_{name.upper()}"] = enum
         namespace[name] = EnumTypeWrapper(enum)
         namespace.update({value.name: value.number for value in enum.values})
+    for name, service in file.services_by_name.items():
+        namespace[f"_{name.upper()}"] = service
     for name, message in file.message_types_by_name.items():
         namespace[name] = message_class = GetMessageClass(message)
         message_class.__module__ = module_name  # for pickle

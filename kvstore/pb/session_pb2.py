@@ -4,7 +4,9 @@
 # source: kvstore/pb/session.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from google.protobuf import runtime_version as _runtime_version
+from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
     _runtime_version.Domain.PUBLIC,
     7,
@@ -24,5 +26,14 @@ from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/session.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"\x15\n\x13SessionsOpenRequest\"h\n\x14SessionsOpenResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x13\n\x0b\x62irth_index\x18\x02 \x01(\x04\x12\r\n\x05\x66loor\x18\x03 \x01(\x04\x32\xab\x02\n\x08Sessions\x12M\n\x04Open\x12 .quorumlogpb.SessionsOpenRequest\x1a!.quorumlogpb.SessionsOpenResponse\"\x00\x12<\n\x03Put\x12\x18.etcdserverpb.PutRequest\x1a\x19.etcdserverpb.PutResponse\"\x00\x12T\n\x0b\x44\x65leteRange\x12 .etcdserverpb.DeleteRangeRequest\x1a!.etcdserverpb.DeleteRangeResponse\"\x00\x12<\n\x03Txn\x12\x18.etcdserverpb.TxnRequest\x1a\x19.etcdserverpb.TxnResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _pool.define_types(DESCRIPTOR, 'kvstore.pb.session_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
+  DESCRIPTOR._loaded_options = None
+  _globals['_SESSIONSOPENREQUEST']._serialized_start=63
+  _globals['_SESSIONSOPENREQUEST']._serialized_end=84
+  _globals['_SESSIONSOPENRESPONSE']._serialized_start=86
+  _globals['_SESSIONSOPENRESPONSE']._serialized_end=190
+  _globals['_SESSIONS']._serialized_start=193
+  _globals['_SESSIONS']._serialized_end=492
 # @@protoc_insertion_point(module_scope)

@@ -12,6 +12,9 @@ class SessionsOpenRequest(_message.Message):
 
 class SessionsOpenResponse(_message.Message):
     __slots__ = ("header", "birth_index", "floor")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    BIRTH_INDEX_FIELD_NUMBER: _ClassVar[int]
+    FLOOR_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     birth_index: int
     floor: int
