@@ -24,7 +24,7 @@ from coordinator.transaction import CallKey, Operator
 from coordinator.workflows.actions import Actions
 from coordinator.workflows.requests import Start, Worker
 from coordinator.workflows.responses import Taken
-from quorumlog._protocol import fingerprints, holds, resending, starts
+from quorumlog._protocol import fingerprints, holds, starts
 from quorumlog._protocol.commands import (
     json_text,
     read_call,
@@ -59,11 +59,9 @@ class Workflows:
                 self.start,
             ),
             Route("POST", "/v1/workflows/message", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message),
-            Route("POST", resending.RESTORE_PATH, Role.SUBMIT, Rule.NO_SERVICE, self.last_restore),
-            Route("POST", resending.RESEND_START_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.start),
-            Route(
-                "POST", resending.RESEND_MESSAGE_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message
-            ),
+            Route("POST", holds.RESTORE_PATH, Role.SUBMIT, Rule.NO_SERVICE, self.last_restore),
+            Route("POST", holds.RESEND_START_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.start),
+            Route("POST", holds.RESEND_MESSAGE_PATH, Role.SUBMIT, Rule.SERVICE_IN_BODY, self.send_message),
             Route("POST", "/v1/workflows/send", Role.SUBMIT, Rule.IN_HANDLER, self.send),
             Route("POST", "/v1/workflows/cancel", Role.SUBMIT, Rule.IN_HANDLER, self.cancel),
         ]
@@ -78,7 +76,7 @@ class Workflows:
         )
         start.transaction.trace = read_trace(request.headers)
         flows, gid = self._coordinator.workflows, start.transaction.gid
-        if request.path == resending.RESEND_START_PATH:
+        if request.path == holds.RESEND_START_PATH:
             start = start._replace(run=holds.impose_resent(start.run))
             start.transaction.last_error = holds.resent_reason(gid)
         arguments: Any = parse(json_text(body, "arguments"), "arguments")
@@ -97,7 +95,7 @@ class Workflows:
         name, data, message_id = read_message(body)
         await self._coordinator.workflows.send_message(
             *(read_name(body, "service"), bodies.read_gid(body), name, data, message_id),
-            is_resent=request.path == resending.RESEND_MESSAGE_PATH,
+            is_resent=request.path == holds.RESEND_MESSAGE_PATH,
         )
         return answer({})
 
@@ -108,9 +106,9 @@ class Workflows:
 
     async def _check_known_restore(self, request: Request) -> None:
         """Raise Conflict if a relay has yet to reopen what the last restore has lost."""
-        known = request.parameters().get(resending.RESTORED_PARAMETER) if request.query else None
+        known = request.parameters().get(holds.RESTORED_PARAMETER) if request.query else None
         if known and known[0] != str((await self._coordinator.last_restore()).unix_s):
-            raise Conflict(resending.UNKNOWN_RESTORE)
+            raise Conflict(holds.UNKNOWN_RESTORE)
 
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)

@@ -18,7 +18,7 @@ from quorumlog.outbox.brokers.workflows import WorkflowRequests
 from quorumlog.outbox.results import SUCCESS
 from quorumlog.workflows import client, signals
 from quorumlog.workflows.determinism import inputs
-from quorumlog.workflows.determinism.ambiguous_steps import AmbiguousSteps
+from quorumlog.workflows.determinism.comparison import AmbiguousSteps
 from quorumlog.workflows.determinism.divergence import Divergence
 from quorumlog.workflows.determinism.unusable_results import MARK, UnusableResults
 from quorumlog.workflows.execution import attempts, execution
@@ -32,7 +32,7 @@ from quorumlog.workflows.replay.replay import Replay
 from quorumlog.workflows.runtime.thread_pool import StepThreads
 from quorumlog.workflows.steps.branches import Branch
 from quorumlog.workflows.steps.executors import Jobs
-from quorumlog.workflows.steps.invocations import Invocation
+from quorumlog.workflows.steps.step import Invocation
 from quorumlog.workflows.worker import suspension
 from tests.workflow_simulator.programs import Child, loop
 

@@ -11,8 +11,8 @@ from quorumlog.http import Reply
 from quorumlog.routing import Node
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
-from quorumlog.workflows.execution.context import CALLER
 from quorumlog.workflows.execution.execution import Execution
+from quorumlog.workflows.execution.state import CALLER
 from quorumlog.workflows.journal.connection import HttpTransport
 from quorumlog.workflows.runtime.environment import RealEnvironment
 from quorumlog.workflows.runtime.thread_pool import StepThreads

@@ -41,24 +41,11 @@ if TYPE_CHECKING:
         Unavailable,
         WorkflowNotFound,
     )
-    from .frameworks import (
-        aiohttp_check_back,
-        aiohttp_participant,
-        aiohttp_reservations,
-        django_check_back,
-        django_participant,
-        django_reservations,
-        fastapi_check_back,
-        fastapi_participant,
-        fastapi_reservations,
-        flask_check_back,
-        flask_participant,
-        flask_reservations,
-        grpc_check_back,
-        grpc_participant,
-        grpc_signature_interceptor,
-        grpc_stop,
-    )
+    from .frameworks.aiohttp import aiohttp_check_back, aiohttp_participant, aiohttp_reservations
+    from .frameworks.django import django_check_back, django_participant, django_reservations
+    from .frameworks.fastapi import fastapi_check_back, fastapi_participant, fastapi_reservations
+    from .frameworks.flask import flask_check_back, flask_participant, flask_reservations
+    from .frameworks.grpc import grpc_check_back, grpc_participant, grpc_signature_interceptor, grpc_stop
     from .initiator import Coordinator, Found, SyncCoordinator, run_sync
     from .outcomes import Outcome, outcomes
     from .responses import Response, answer_call, answer_check_back
@@ -157,7 +144,7 @@ if not TYPE_CHECKING:
         ".xa",
         ".initiator",
         ".values",
-        ".frameworks",
+        *(f".frameworks.{name}" for name in ("aiohttp", "django", "fastapi", "flask", "grpc")),
         ".workflows",
     ]
     """The modules that define the names above, the cheapest first."""

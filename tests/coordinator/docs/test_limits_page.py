@@ -11,8 +11,8 @@ from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
 from coordinator.workflows import heartbeats, quotas, requests
 from quorumlog._protocol import headers, limits, machine
-from quorumlog.outbox import backlog, destinations
-from quorumlog.outbox.brokers import interface, rabbitmq_prefetch
+from quorumlog.outbox import admin, destinations
+from quorumlog.outbox.brokers import interface, rabbitmq_reader
 from quorumlog.outbox.consumer import inbox
 from quorumlog.workflows.execution import children, execution, state
 from quorumlog.workflows.steps import branches
@@ -64,9 +64,9 @@ LIMITS = [
     [destinations.PAYLOAD_BYTES_MAX],
     [inbox._METADATA_BYTES_MAX],
     [interface.BATCH_RECORDS_MAX, interface.BATCH_BYTES_MAX],
-    [rabbitmq_prefetch.PREFETCH_RECORDS_MAX, rabbitmq_prefetch.PREFETCH_BYTES_MAX],
+    [rabbitmq_reader.PREFETCH_RECORDS_MAX, rabbitmq_reader.PREFETCH_BYTES_MAX],
     [10_000, 1 << 20],
-    [backlog.STUCK_MAX],
+    [admin.STUCK_MAX],
     [writer.SEGMENT_BYTES_MAX, writer.SEGMENT_S_MAX / 60],
     [survey.MOMENT_AGE_MS_MAX / 1000],
     [128 << 20],

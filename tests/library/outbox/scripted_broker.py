@@ -15,9 +15,9 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox.brokers import Brokers
 from quorumlog.outbox.brokers.interface import Record
-from quorumlog.outbox.consumer import batches, handlers
+from quorumlog.outbox.consumer import handlers
 from quorumlog.outbox.consumer import loop as consumer
-from quorumlog.outbox.consumer.batches import Batch
+from quorumlog.outbox.consumer.handlers import Batch
 from quorumlog.outbox.relay import leases
 from tests.library.outbox.account import Account
 from tests.support.outbox_producer import connect_fast, until
@@ -78,7 +78,7 @@ def sizes(monkeypatch):
     monkeypatch.setattr(
         Batch, "run", lambda self, use: found.append(sum(map(len, self._parts))) or run(self, use)
     )
-    for module, name in [(batches, "BATCH_S_MAX"), (handlers, "CLAIMED_S"), (handlers, "WAIT_S_MAX")]:
+    for module, name in [(handlers, "BATCH_S_MAX"), (handlers, "CLAIMED_S"), (handlers, "WAIT_S_MAX")]:
         monkeypatch.setattr(module, name, 600.0)
     return found
 

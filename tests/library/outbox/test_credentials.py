@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog.outbox.relay.credentials import Credentials
+from quorumlog.outbox.relay.delivery import Credentials
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.network import Endpoints
 from tests.support.outbox_producer import Producer, until

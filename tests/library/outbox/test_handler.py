@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from quorumlog import Refused, outbox, outcomes
 from quorumlog.outbox.brokers.interface import Record
-from quorumlog.outbox.consumer import batches, handlers
+from quorumlog.outbox.consumer import handlers
 from tests.library.outbox.scripted_broker import (
     Reader,
     account,
@@ -44,7 +44,7 @@ async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, key
     assert by_key(account.paid()) == by_key({*range(80)} - {40, 50})
     assert {number: each.cause for number, each in account.reversals.items()} == {40: "refused", 50: "failed"}
     assert sum(what != "fail" for _, what in account.payloads) == 79, "only the failure is repeated"
-    assert 1 < max(sizes) <= batches.MESSAGES_MAX if shares else not sizes
+    assert 1 < max(sizes) <= handlers.MESSAGES_MAX if shares else not sizes
     assert [outcomes(account.connect, f"m{n}@account")[0].state for n in (39, 40)] == ["done", "refused"]
 
 
@@ -83,7 +83,7 @@ async def test_without_reverse_a_refusal_is_retried_and_blocks_only_its_key(acco
 
 
 async def test_a_batch_ends_when_its_time_is_up(account, sizes, monkeypatch):
-    monkeypatch.setattr(batches, "BATCH_S_MAX", 0.0)
+    monkeypatch.setattr(handlers, "BATCH_S_MAX", 0.0)
     visible = []
 
     def pay(cursor, order):

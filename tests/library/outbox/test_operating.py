@@ -11,7 +11,7 @@ import pytest
 
 from quorumlog import Barrier, outbox
 from quorumlog.outbox.brokers import kafka_reader
-from quorumlog.outbox.consumer import forgetting, handlers
+from quorumlog.outbox.consumer import handlers, loop
 from tests.library.outbox.kafka_broker import QUIET, kafka, mock
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record
 from tests.support.outbox_producer import until
@@ -183,7 +183,7 @@ async def test_it_forgets_only_the_old_ids_of_its_own_finished_messages(account,
     def rows():
         return set(account.select("SELECT gid, branch_id FROM dtm_barrier"))
 
-    monkeypatch.setattr(forgetting, "PAGE_ROWS", 3)
+    monkeypatch.setattr(loop, "FORGET_PAGE_ROWS", 3)
     long = "x" * 125  # its id in the outbox table is a digest
     await consume(account, record(1), record(2, "refuse"), record(3), record(4), function=account.pay)
     await consume(account, record(5, id=long.encode(), key=b"bob"), function=account.pay, reverses=False)
@@ -201,8 +201,8 @@ async def test_it_forgets_only_the_old_ids_of_its_own_finished_messages(account,
 
     forgotten = {("m1", "account"), ("m1@account", "00"), ("m2", "account"), ("m2@account", "00")}
     steps = []
-    step = forgetting.Forgetter._step
-    monkeypatch.setattr(forgetting.Forgetter, "_step", lambda self, db: steps.append(self) or step(self, db))
+    step = loop.Forgetter._step
+    monkeypatch.setattr(loop.Forgetter, "_step", lambda self, db: steps.append(self) or step(self, db))
     async with consuming(account, Reader(), function=account.pay, forget_after_s=3600):
         await until(lambda: len(steps) > 2 and not steps[0]._cursor)  # it has passed the last page
     assert before - rows() == forgotten

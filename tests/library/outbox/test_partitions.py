@@ -16,8 +16,8 @@ from aiohttp.test_utils import TestServer
 from quorumlog import forget, outbox
 from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
-from quorumlog.outbox.relay import leases, partitions, runs, scanner
-from quorumlog.outbox.relay.calls import Calls
+from quorumlog.outbox.relay import leases, partitions, scanner
+from quorumlog.outbox.relay.delivery import Calls
 from quorumlog.outbox.relay.poller import Poller
 from quorumlog.outbox.relay.scanner import Scanner
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record
@@ -224,8 +224,8 @@ async def test_a_row_without_a_partition_or_a_key_holds_up_nothing(account):
 
 @pytest.mark.usefixtures("no_retries")
 async def test_it_passes_many_rows_of_others_and_of_a_stuck_key(account, monkeypatch):
-    monkeypatch.setattr(runs, "SCANNED_ROWS_MAX", 8)
-    monkeypatch.setattr(runs, "PAGE_ROWS", 4)
+    monkeypatch.setattr(partitions, "SCANNED_ROWS_MAX", 8)
+    monkeypatch.setattr(partitions, "PAGE_ROWS", 4)
     await store(account, *orders(20, m0="fail"))
     for number in range(20, 24):
         account.store(["kafka://other"] * 20, state="sent", is_open=0, due_unix_ms=1 << 50)

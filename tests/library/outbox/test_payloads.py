@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.outbox.metadata import Metadata
-from quorumlog.outbox.payloads import as_sent, as_stored
+from quorumlog.outbox.table import as_sent, as_stored
 from tests.library.outbox.scripted_broker import account, consume, record
 
 __all__ = ["account"]

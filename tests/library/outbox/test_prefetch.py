@@ -6,8 +6,8 @@ import tempfile
 import tracemalloc
 from types import SimpleNamespace
 
-from quorumlog.outbox.brokers import rabbitmq_prefetch
-from quorumlog.outbox.brokers.rabbitmq_prefetch import Prefetched
+from quorumlog.outbox.brokers import rabbitmq_reader
+from quorumlog.outbox.brokers.rabbitmq_reader import Prefetched
 
 
 def message(tag):
@@ -16,7 +16,7 @@ def message(tag):
 
 
 async def test_bodies_beyond_the_limit_wait_outside_memory(monkeypatch):
-    monkeypatch.setattr(rabbitmq_prefetch, "PREFETCH_BYTES_MAX", 250_000)
+    monkeypatch.setattr(rabbitmq_reader, "PREFETCH_BYTES_MAX", 250_000)
     queue = Prefetched()
     tracemalloc.start()
     try:
@@ -31,7 +31,7 @@ async def test_bodies_beyond_the_limit_wait_outside_memory(monkeypatch):
 
 
 async def test_no_message_is_lost_without_a_temporary_directory(monkeypatch, tmp_path):
-    monkeypatch.setattr(rabbitmq_prefetch, "PREFETCH_BYTES_MAX", 0)
+    monkeypatch.setattr(rabbitmq_reader, "PREFETCH_BYTES_MAX", 0)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     queue = Prefetched()
     await queue.put(message(1))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from quorumlog import outbox
-from quorumlog.outbox.relay import calls, delivery
+from quorumlog.outbox.relay import delivery
 from quorumlog.outbox.relay import loop as relay
 from tests.library.outbox.network import Endpoints
 from tests.support.outbox_producer import Producer, until
@@ -76,8 +76,8 @@ async def test_a_transport_that_misbehaves(
             await asyncio.Event().wait()
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(calls.Calls, "deliver", misbehave)
-    monkeypatch.setattr(calls.Calls, "close", misbehave)
+    monkeypatch.setattr(delivery.Calls, "deliver", misbehave)
+    monkeypatch.setattr(delivery.Calls, "close", misbehave)
     monkeypatch.setattr(delivery, "GRACE_S", 0.01)
     producer.add("http://127.0.0.1/do", [1])
     async with producer.relay(timeout_s=0.01):

@@ -23,7 +23,7 @@ from quorumlog import (
     Workflows,
     outbox,
 )
-from quorumlog.workflows.calls import results
+from quorumlog.workflows.calls import service_client
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary, order_of
 from tests.library.workflows.world import World, outcome, until, virtually, with_a_fault_anywhere
@@ -187,7 +187,7 @@ async def test_arguments_that_the_worker_s_function_does_not_take(world: World) 
 @pytest.mark.slow
 @virtually
 async def test_many_waiters(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(results, "WATCHED_MAX", 7)
+    monkeypatch.setattr(service_client, "WATCHED_MAX", 7)
     gids = [f"{number}" for number in range(20)]
     async with connected(world) as shop, serving(world, wait):
         waiters = [[asyncio.create_task(shop.run(wait, gid)) for _ in range(3)] for gid in gids]

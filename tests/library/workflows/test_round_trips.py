@@ -7,7 +7,7 @@ from contextvars import Context
 import pytest
 
 from quorumlog.http import Reply
-from quorumlog.workflows.calls import results
+from quorumlog.workflows.calls import service_client
 from quorumlog.workflows.journal.connection import Connection
 from quorumlog.workflows.worker.worker import Settings, Worker
 from tests.support.coordinator.world import virtually
@@ -41,7 +41,7 @@ async def test_many_commands_go_in_two_concurrent_batches(commands: int, sizes: 
 @virtually
 async def test_polls_for_results_pause_if_the_workflows_have_run_here(runs_here: bool, polls: int) -> None:
     transport, here = Transport(lambda request: {"ended": request["awaited"][:1]}), set()
-    waiting = results.Results(Connection(transport, "shop"), asyncio.create_task, here.__contains__)
+    waiting = service_client.Results(Connection(transport, "shop"), asyncio.create_task, here.__contains__)
     waiters = [asyncio.create_task(waiting.wait(gid)) for gid in "ab"]
     await asyncio.sleep(0.005)
     here.update("a" * runs_here)

@@ -2,22 +2,7 @@
 
 A participant's work gets the handle that is usual for its driver: a cursor with the DB-API and Django, a
 connection or session with SQLAlchemy, and a connection with asyncpg. docs/reference/database-support.md has
-the rules.
-
-    base.py         `Database`, the interface
-    errors.py       its exceptions
-    sources.py      opens a connection, and chooses the adapter for it
-    conflicts.py    runs a transaction, and retries it after conflicts
-    outages.py      tells a lost connection or a lock timeout from a failure of the work
-    scopes.py       gives a thread its own connections of Django, and its own context of Flask
-    replication.py  checks that a commit has reached the standby, with semi_sync.py for MySQL's status
-    prepared/       prepared transactions, for XA
-    statements.py   builds statements for many values or rows
-    text.py         refuses text that an encoding would change
-    borrowed.py     keeps the caller's settings in every transaction, with settings.py for PostgreSQL's
-    open_work.py    refuses a connection with uncommitted writes, with mysql_writes.py for MySQL's
-    drivers.py      asks any driver about autocommit and open transactions
-    dbapi.py, psycopg.py, asyncpg.py, sqlalchemy.py, django.py: the adapters, each imported on first use
+the rules. Begin with the interface in `base.py`. `sources.py` imports a driver's adapter on first use.
 """
 
 from .base import Database, Work, WrongUse

@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager, suppress
 from types import ModuleType
 from typing import Any
 
-from . import mysql_writes
+from . import open_work
 from .base import Values, bind, followed_by
-from .borrowed import Borrowed
+from .borrowed import Borrowed, Settings, is_continuable
 from .drivers import (
     check_encodable,
     completed,
@@ -28,7 +28,6 @@ from .drivers import (
 )
 from .errors import RowExists, WrongUse
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, is_open, refuse_writes
-from .settings import Settings, is_continuable
 
 
 class DbApi(Borrowed):
@@ -67,7 +66,7 @@ class DbApi(Borrowed):
     async def _begin_in_mysql(self) -> None:
         """End the caller's transaction, whose old snapshot would hide what others have committed since."""
         connection = self._driver_connection
-        has_just_written = not self.disconnects and await mysql_writes.has_just_written(self)
+        has_just_written = not self.disconnects and await open_work.has_just_written(self)
         if await is_open(self, connection):
             if has_just_written:
                 raise WrongUse(UNCOMMITTED_WRITES)
@@ -137,7 +136,7 @@ class DbApi(Borrowed):
                 await self._commit()  # only the caller's settings are left in it
         await super().release()
         if self._has_taken_over and not self.disconnects:
-            await mysql_writes.note_idle(self, self._driver_connection)
+            await open_work.note_idle(self, self._driver_connection)
         self.close()
 
     async def disconnect(self) -> None:

@@ -2,14 +2,21 @@
 
 Drivers begin a transaction at the first statement, so one is often open after a mere SELECT or SET. That one
 may be ended. One with uncommitted writes is refused, since only the caller knows whether they are wanted.
+
+MySQL and MariaDB do not always reveal whether a transaction has written. Only InnoDB's status settles that,
+and it needs a privilege that few services have. The binary log may be off or filtered, and the session's
+counters do not say in which order things happened. So a write can go unnoticed, and a transaction without
+such evidence must be ended by COMMIT, never by ROLLBACK.
 """
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from contextlib import closing, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
-from . import mysql_writes
 from .base import Database, WrongUse
 from .drivers import completed, has_failed, is_in_transaction
 
@@ -20,6 +27,16 @@ UNCOMMITTED_WRITES: Final = (
 )
 
 _MYSQL_IN_TRANSACTION: Final = 1568
+
+_ACCESS_DENIED: Final = 1227
+
+_VARIABLES: Final = {
+    "rows": "Handler_(write|update|delete)",
+    "writes": "Com_(insert|update|delete|replace|load).*",
+    "ends": "Com_(commit|rollback|begin|xa|create|alter|drop|rename|truncate|lock|unlock).*",
+    "prepares": "Handler_prepare",
+    "savepoints": "Handler_savepoint",
+}
 
 
 async def is_open(database: Database, connection: Any) -> bool:
@@ -46,11 +63,11 @@ async def refuse_writes(database: Database, connection: Any) -> None:
 
 
 async def has_written(database: Database, connection: Any) -> bool:
-    """Return whether the open transaction has written. MySQL does not always tell: see mysql_writes.py."""
+    """Return whether the open transaction has written. MySQL does not always tell."""
     if database.is_postgres:
         return bool(await database.select("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"))
     if database.is_mysql:
-        return await mysql_writes.has_written(database, connection)
+        return await _has_written_to_mysql(database, connection)
     return database.is_sqlite and await _has_written_to_sqlite(database, connection)
 
 
@@ -68,3 +85,83 @@ async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
     with closing(sqlite3.connect(":memory:", check_same_thread=False)) as target, suppress(InterruptedError):
         await completed(connection.backup(target, pages=1, progress=stop))
     return statuses == [sqlite3.SQLITE_BUSY]
+
+
+class _Counts(NamedTuple):
+    """What a session has done since it connected."""
+
+    rows: int = 0
+    """Rows written, also to the internal temporary tables of queries."""
+    writes: int = 0
+    """Statements that write, also those that matched no row."""
+    ends: int = 0
+    """Statements that end a transaction or undo its writes."""
+    prepares: int = 0
+    """Grows with each write that reaches the binary log."""
+    savepoints: int = 0
+    """Grows at a savepoint, by the number of engines in the transaction."""
+
+
+_WHEN_IDLE: Final[WeakKeyDictionary[Any, _Counts]] = WeakKeyDictionary()
+"""The counts of each connection when the library last left it without a transaction."""
+
+
+async def note_idle(database: Database, connection: Any) -> None:
+    """Remember the counts of a connection that has no transaction open, and stays with its owner."""
+    with suppress(Exception):  # a lost connection must not hide the work's outcome
+        _WHEN_IDLE[connection] = await _counts(database)
+
+
+async def has_just_written(database: Database) -> bool:
+    """Return whether the last statement changed rows that no binary log shows. Any statement resets this."""
+    return bool(await database.select("SELECT 1 FROM DUAL WHERE ROW_COUNT() > 0 AND NOT @@log_bin"))
+
+
+async def _has_written_to_mysql(database: Database, connection: Any) -> bool:
+    """Return whether the open transaction is known to have written."""
+    now = await _counts(database)
+    if not now.rows:
+        return False
+    has_log = bool(await database.select("SELECT 1 FROM DUAL WHERE @@log_bin AND @@sql_log_bin"))
+    if has_log and await _is_in_binary_log(database, now):
+        return True
+    if (answer := await _ask_innodb(database)) is not None:
+        return answer
+    before = _Counts()
+    with suppress(TypeError):  # the connection cannot be weakly referenced
+        before = _WHEN_IDLE.get(connection, before)
+    if has_log and now.prepares > before.prepares:
+        return False  # no filter keeps this session's writes from the log, so that would show an open one
+    return now.rows > before.rows and now.writes > before.writes and now.ends == before.ends
+
+
+async def _is_in_binary_log(database: Database, before: _Counts) -> bool:
+    """The binary log joins the transaction, as a second engine, at the first write that it records."""
+    await database.execute("SAVEPOINT quorumlog_probe")
+    await database.execute("RELEASE SAVEPOINT quorumlog_probe")
+    return (await _counts(database)).savepoints - before.savepoints > 1
+
+
+async def _ask_innodb(database: Database) -> bool | None:
+    """Return whether the transaction has undo records; None if InnoDB does not tell."""
+    try:  # information_schema.innodb_trx would be simpler, but it is a cache, and may be out of date
+        [(_, _, status)] = await database.select("SHOW ENGINE INNODB STATUS")
+    except Exception as error:
+        if _ACCESS_DENIED not in database.error_codes(error):
+            raise
+        return None
+    [(thread,)] = await database.select("SELECT CONNECTION_ID()")
+    text = status.decode(errors="replace") if isinstance(status, bytes) else status
+    if re.search(rf"undo log entries \d+\n\w+ thread id {thread},", text):
+        return True
+    return None if "... truncated..." in text else False
+
+
+async def _counts(database: Database) -> _Counts:
+    sums = Counter[str]()
+    rows = await database.select(
+        f"SHOW SESSION STATUS WHERE Variable_name REGEXP '^({'|'.join(_VARIABLES.values())})$'"
+    )
+    for name, value in rows:
+        sums.update({key: int(value) for key, names in _VARIABLES.items() if re.fullmatch(names, name)})
+    return _Counts(**sums)

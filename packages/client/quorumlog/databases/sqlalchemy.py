@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
 from .base import Result, Values, Work, bind, cleaning_up, run_after_commit
-from .borrowed import Borrowed
+from .borrowed import Borrowed, Settings
 from .drivers import (
     check_encodable,
     is_autocommit,
@@ -31,7 +31,6 @@ from .drivers import (
 from .errors import RowExists, WrongUse
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
 from .prepared import Unsupported
-from .settings import Settings
 from .text import decoded
 
 _AUTOCOMMIT: Final = (

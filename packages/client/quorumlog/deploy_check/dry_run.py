@@ -24,7 +24,7 @@ from ..workflows.replay.scopes import Operation
 from ..workflows.runtime.environment import RealEnvironment
 from ..workflows.serialization.refusals import describe_bug, text_of
 from ..workflows.signals import Gone, Halted
-from ..workflows.worker.suspension_safety import with_external_waits
+from ..workflows.worker.suspension import with_external_waits
 from ..workflows.worker.worker import Settings, run_workflow
 from . import places
 from .freezing import FREEZER, Freezer, FreezingLoop, forever

@@ -1,4 +1,4 @@
-"""Keeps the workers and clients that a service's own code uses from having any effect in a replayer.
+"""Read-only access to the coordinator, for a replayer and for the service's own workers and clients in it.
 
 A module may open its worker when it is imported, and a function may call another workflow. So in this process
 no worker starts, and all clients only read. The classes are patched, since their instances are the service's.
@@ -7,22 +7,26 @@ no worker starts, and all clients only read. The classes are patched, since thei
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Mapping
 from contextvars import Context, copy_context
 from functools import cache
 from typing import Any, Final, NoReturn
 
 from ..errors import Rejected, TransactionError, WorkflowNotFound
+from ..http import Reply
 from ..workflows import SyncWorkflows, WorkflowClient, Workflows
 from ..workflows.calls.requests import Call
 from ..workflows.calls.service_client import ServiceClient
-from ..workflows.journal.connection import AccessDenied, Answer, HttpTransport
+from ..workflows.journal.connection import AccessDenied, Answer, Connection, HttpTransport, Transport
 from .dry_run import CURRENT
 from .freezing import forever
-from .journals import ReadOnlyTransport
+from .verdicts import CheckFailed
 
 OPENED_IN: Final[dict[str, Context]] = {}
 """For each service whose worker was opened: the context that its workflows would have."""
+
+_READS: Final = frozenset(("result", "progress", "history"))
 
 
 def isolate() -> None:
@@ -93,3 +97,51 @@ async def _withhold(call: str) -> NoReturn:
     if (run := CURRENT.get()) is None:
         raise RuntimeError(f"it would {call} when it is imported, and the check writes nothing")
     await run.withhold(call)
+
+
+class ReadOnlyTransport:
+    """Passes reads on, drops the schedules that a program declares when it starts, and refuses the rest."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def post(self, route: str, body: str, gid: str = "") -> Reply:
+        if route in ("schedule", "unschedule"):
+            return Reply(200, "{}")
+        if route != "journals" and not (
+            route == "batch" and all(map(_is_read, json.loads(body)["commands"]))
+        ):
+            raise Rejected(gid, "the check of a deploy sends no request that writes")
+        return await self._transport.post(route, body, gid)
+
+    async def close(self) -> None:
+        await self._transport.close()
+
+
+def _is_read(command: Mapping[str, Any]) -> bool:
+    return command["do"] in _READS and not command.get("parent")  # a parent would adopt the workflow
+
+
+async def read_page(connection: Connection, **request: object) -> Answer:
+    """Return a response of /v1/workflows/journals. Raises CheckFailed."""
+    try:
+        return await connection.request("journals", request)
+    except TransactionError as error:
+        text = f"cannot read the open workflows: {error}"
+        raise CheckFailed(text, is_usage=isinstance(error, Rejected)) from None
+
+
+async def with_whole_journal(connection: Connection, workflow: Answer) -> Answer:
+    """Return a workflow of a page with all its entries, or what has become of it. Raises CheckFailed."""
+    gid, generation, entries = workflow["gid"], workflow["generation"], [*workflow["entries"]]
+    while len(entries) < workflow["length"]:
+        (workflow,) = (await read_page(connection, gid=gid, seen=len(entries)))["workflows"]
+        if workflow["is"] != "claimed":
+            return workflow
+        if workflow["generation"] != generation:  # it has continued as new
+            generation, entries = workflow["generation"], []
+        elif not workflow["entries"]:
+            return {"is": "error", "error": "the coordinator has sent only a part of its journal"}
+        else:
+            entries += workflow["entries"]
+    return {**workflow, "entries": entries}

@@ -11,10 +11,9 @@ from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any, Final, TypeAlias
 
-from ..workflows.introspection.cleanup import blocked_threads
 from ..workflows.introspection.functions import globals_of, unwrap
 from ..workflows.introspection.shared_state import package_of
-from ..workflows.introspection.tasks import frames_of
+from ..workflows.introspection.tasks import blocked_threads, frames_of
 from ..workflows.runtime.workflow_threads import Channel, in_thread
 from .verdicts import Place
 

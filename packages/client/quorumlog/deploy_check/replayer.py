@@ -37,8 +37,7 @@ from ..workflows.serialization.refusals import describe_bug
 from . import places
 from .dry_run import DryConnection, DryRun
 from .freezing import FreezingLoop
-from .isolation import OPENED_IN, isolate, transport_of
-from .journals import read_page, with_whole_journal
+from .isolation import OPENED_IN, isolate, read_page, transport_of, with_whole_journal
 from .verdicts import CheckFailed, Job, Verdict
 
 Result = TypeVar("Result")

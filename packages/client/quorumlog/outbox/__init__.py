@@ -14,11 +14,9 @@ such a message. design/outbox.md follows one message through these folders, and 
     brokers/   Kafka, RabbitMQ and the coordinator, behind one interface
 """
 
-from .admin import drop, retry
-from .backlog import Status, Stuck, status
+from .admin import Status, Stuck, drop, retry, status
 from .consumer import Consumer
-from .consumer.inbox import ReceivedMessage
-from .deduplication import process_once
+from .consumer.inbox import ReceivedMessage, process_once
 from .queries import MessageInfo, find
 from .relay import Relay
 from .reversals import Reversal

@@ -16,21 +16,24 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, nullcontext, redirect_stdout
 from functools import partial
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from .._standard_error import queue_standard_error
-from ..databases import Source
-from ..databases.mistakes import is_setup_mistake
+from ..databases import Database, Source, WrongUse, transact
+from ..databases.outages import is_setup_mistake
+from ..databases.scopes import close_connections
+from ..io import DaemonThread
 from ..projects import HELP, describe_mistake, import_object, load_source
-from ..tables.definitions import BARRIER, OUTBOX
-from .admin import drop, drop_unreadable, retry
-from .backlog import STUCK_MAX, survey
+from ..tables.creation import UnusableTable, may_be_missing
+from ..tables.definitions import BARRIER, OUTBOX, Table
+from .admin import STUCK_MAX, drop, drop_unreadable, retry, survey
 from .consumer import Consumer
 from .queries import MessageInfo, find, payloads_of
 from .relay import Relay
-from .signals import until_signal
-from .startup import Needs, check_and_run
-from .table import FAILURES_MAX
+from .relay.leases import check_table
+from .relay.loop import until_signal
+from .table import FAILURES_MAX, use_database
+from .throttled_log import ThrottledLog, first_line
 
 Finish: TypeAlias = Callable[[Any], Any]
 """Returns its argument, after awaiting it if that is awaitable."""
@@ -57,6 +60,8 @@ QUORUMLOG_RABBITMQ name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers: {
 QUORUMLOG_SIGNING_SECRET signs their HTTP calls. Starts of workflows, and messages to them or to topics, go to
 the coordinator, with QUORUMLOG_COORDINATOR_TOKEN, QUORUMLOG_CACERT, QUORUMLOG_CERT and QUORUMLOG_KEY.
 """
+
+RETRY_S: Final = 1.0
 
 
 class _BadSetting(Exception):
@@ -298,3 +303,55 @@ def _finish(runner: asyncio.Runner, result: Any) -> Any:
         return await result
 
     return runner.run(wait()) if inspect.isawaitable(result) else result
+
+
+class Needs(NamedTuple):
+    """What a relay or a consumer needs of its database."""
+
+    tables: list[Table]
+    async_driver: bool = False
+
+
+async def check_and_run(relay: Relay, source: Source, needs: Needs, stopped: asyncio.Event) -> None:
+    """Run a relay or a consumer once its database answers. Raises what a mistake in the set-up causes."""
+    checking = asyncio.create_task(_until_usable(source, needs))
+    stopping = asyncio.create_task(stopped.wait())
+    await asyncio.wait([checking, stopping], return_when=asyncio.FIRST_COMPLETED)
+    stopping.cancel()
+    if not checking.cancel():
+        checking.result()
+        await relay.run(stopped)
+
+
+async def _until_usable(source: Source, needs: Needs) -> None:
+    thread, log = DaemonThread("outbox check"), ThrottledLog()
+    try:
+        while True:
+            try:
+                return await use_database(source, partial(transact, body=partial(_check, needs)), thread)
+            except Exception as error:
+                if is_setup_mistake(error):
+                    raise
+                log.warn(problem := first_line(error), "waiting for the outbox's database: %s", problem)
+            await asyncio.sleep(RETRY_S)
+    finally:
+        thread.submit(close_connections)
+        thread.shutdown()
+
+
+async def _check(needs: Needs, database: Database) -> None:
+    if needs.async_driver and not database.is_asynchronous:
+        raise WrongUse("it is not asynchronous, so define the consumer's function with `def`")
+    await database.limit_lock_waits()
+    for table in needs.tables:
+        try:
+            await database.select(f"SELECT {', '.join(table.columns)} FROM {table.name} WHERE 1 = 0")  # noqa: S608
+        except Exception as error:
+            if not may_be_missing(database, error):
+                raise
+            reason = str(database.driver_error(error)).partition("\n")[0]
+            raise UnusableTable(
+                f"the table {table.name} cannot be read ({reason}). Check that SOURCE is the right database,"
+                " and run its migrations: `python -m quorumlog tables` prints the DDL"
+            ) from error
+    await check_table(database)

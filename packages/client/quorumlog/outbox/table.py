@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, overload
@@ -11,15 +13,17 @@ from .._protocol.trace_context import TraceContext, read_trace
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..databases.base import Result
+from ..databases.scopes import like_a_request
 from ..databases.statements import insert_rows
 from ..http import split_url
+from ..io import DaemonThread, LoopIo
 from ..tables.creation import create
 from ..tables.definitions import OUTBOX
 from ..tracing import current_trace
 from ..transactions import new_gid, to_payload
 from .destinations import BROKERS, check_size, check_url
 from .metadata import Metadata
-from .names import CONSUMER_SCHEME
+from .names import CONSUMER_SCHEME, consumer_of
 
 FAILURES_MAX: Final = 10
 """With their backoff, these attempts take about ten minutes."""
@@ -40,6 +44,14 @@ REASON_CHARACTERS_MAX: Final = 300
 
 IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
 """All columns of the index, or MySQL would sort."""
+
+_NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
+_ESCAPES: Final = re.compile(
+    r"""( (?: \\u d[89ab].. \\u d[c-f][0-9a-f]{2}  # a surrogate pair. UTF-8 has no lone surrogates
+            | \\u (?!00[0-7]|d[89a-f]) [0-9a-f]{4} ){1,1000} )
+      | \\.  # any other escape, such as that of a backslash""",
+    re.X,
+)
 
 
 class Message(NamedTuple):
@@ -304,3 +316,29 @@ def run_transaction(
     """Run `body` in a new transaction. Returns its result, or a coroutine if the database is asynchronous."""
     result: Result | Awaitable[Result] = use(connection, lambda database: transact(database, body))
     return result
+
+
+def use_like_a_request(connect: Source, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
+    """Run `body` on a connection that no other thread has. If that is asynchronous, await the result."""
+    with like_a_request():
+        return use(connect, body)
+
+
+async def use_database(
+    connect: Source, body: Callable[[Database], Coroutine[Any, Any, Result]], thread: DaemonThread
+) -> Result:
+    """Run `body` on a connection: in the thread, or on this loop if the database is asynchronous."""
+    result: Result = await LoopIo().call(lambda: use_like_a_request(connect, body), thread)
+    return result
+
+
+def as_stored(text: str) -> str:
+    """Return valid JSON with an escape for each character that is not ASCII."""
+    return text if text.isascii() else _NON_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def as_sent(message: Message) -> str:
+    """Return the body of a call. For a received message, it is never larger than the record was."""
+    if not consumer_of(message.id) or message.metadata.verbatim:
+        return message.payload
+    return _ESCAPES.sub(lambda found: json.loads(f'"{found[1]}"') if found[1] else found[0], message.payload)

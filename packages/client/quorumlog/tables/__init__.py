@@ -4,11 +4,6 @@
         op.execute(statement)
 
 `python -m quorumlog tables postgresql` prints the same statements. See docs/transactions/databases.md.
-
-    definitions.py  the tables, and their DDL for each database
-    catalog.py      reads how an existing table is defined
-    creation.py     what `create_table` does: creates what is missing, and checks what exists
-    command.py      the command that prints the DDL
 """
 
 from .creation import UnusableTable

@@ -23,12 +23,12 @@ from ..workflows.replay.identity import is_call_of_workflow
 from ..workflows.replay.outcomes import Ended
 from ..workflows.replay.scopes import Operation
 from ..workflows.signals import Gone
-from ..workflows.steps.invocations import Invocation
+from ..workflows.steps.step import Invocation
 from ..workflows.worker.worker import Worker
+from .environment import TIMED, TimedAttempt
 from .faults import Action, Event, Kind, writes_of
 from .io_loop import CANCEL_S_MAX, IoLoop
 from .relay import SimulatedRelay
-from .world import TIMED, TimedAttempt
 
 if TYPE_CHECKING:
     from .simulation import Simulation

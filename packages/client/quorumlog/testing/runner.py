@@ -24,12 +24,11 @@ from ..transactions import Saga
 from ..values import split_stored, to_json
 from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from ..workflows.calls.requests import encode_event
-from .applications import AsgiApplication
-from .borrowed_loop import loop_of_test
+from .applications import AsgiApplication, hosting
+from .coordinator import Record
 from .faults import Event, Fault
-from .hosting import hosting
+from .io_loop import loop_of_test
 from .process import HaltedByFault
-from .records import Record
 from .services import Service, Services
 from .simulation import GID, Setup, Simulation
 

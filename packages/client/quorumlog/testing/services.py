@@ -14,9 +14,8 @@ from ..http import NO_ANSWER_IN_TIME, Reply
 from ..outbox import Consumer, Relay
 from ..outbox.destinations import BROKERS, check_url
 from ..values import signature_of
-from .applications import AsgiApplication, Request, answer_with_wsgi
-from .hosting import in_turn
-from .outboxes import Outbox, Subscriber
+from .applications import AsgiApplication, Request, answer_with_wsgi, in_turn
+from .relay import Outbox, Subscriber
 
 if TYPE_CHECKING:
     from .simulation import Simulation

@@ -1,18 +1,26 @@
-"""One run of a workflow with injected faults: the real `Worker`, on an in-memory coordinator."""
+"""One run of a workflow with injected faults: the real `Worker`, on an in-memory coordinator.
+
+`Renaming` lets the old and the new code of a deploy live in different modules of one process. A journal names
+the module of each step's function and of each exception. In production, the new code replaces the old under
+the same name. In a test both are imported, and a replay would take `old.pay` and `new.pay` for two different
+steps.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, NoReturn
 from unittest.mock import patch
 
+from .._protocol.entries import Entry
 from ..barrier import Barrier
 from ..databases import Database
 from ..errors import Refused, Rejected, RolledBack
@@ -20,22 +28,21 @@ from ..outbox import table
 from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows
 from ..workflows.calls.requests import Call
 from ..workflows.calls.service_client import ServiceClient
+from ..workflows.introspection.functions import look_up
 from ..workflows.journal import journal
 from ..workflows.runtime import background
+from ..workflows.serialization import refusals
 from ..workflows.signals import Gone
 from ..workflows.worker.worker import GRACE_S
 from . import io_loop
 from .clocks import BiasedRandom, Clocks, in_step
-from .coordinator import Coordinator
+from .coordinator import Coordinator, Record
+from .environment import IN_START, SimulatedWorld
 from .faults import Fault, Injector
 from .io_loop import IoLoop, WaitsForever
-from .outboxes import database_name
 from .process import Process
-from .records import Record
-from .relay import outbox_clock
-from .renaming import Renaming
+from .relay import database_name, outbox_clock
 from .services import Network, Services
-from .world import IN_START, SimulatedWorld
 
 GID: Final = "test-1"
 DOWNTIME_S: Final = 43_139.7
@@ -363,3 +370,51 @@ class Simulation:
 def _opened(flows: SyncWorkflows, context: Context | None = None) -> Workflows:
     """Replaces `SyncWorkflows.opened`."""
     return flows._flows
+
+
+class Renaming(NamedTuple):
+    """The module or package `old` stands for an earlier version of `new`."""
+
+    old: str
+    new: str
+
+    @classmethod
+    def between(cls, old: Callable[..., Any], new: Callable[..., Any]) -> Renaming:
+        """For functions in `v1.orders` and `v2.orders`, all of the package `v1` is renamed to `v2`."""
+        before, after = old.__module__.split("."), new.__module__.split(".")
+        while len(before) > 1 and len(after) > 1 and before[-1] == after[-1]:
+            del before[-1], after[-1]
+        return cls(".".join(before), ".".join(after))
+
+    def module(self, name: str) -> str:
+        """Return the name that a module has in the new code."""
+        is_old, is_new = (f"{name}.".startswith(f"{each}.") for each in self)
+        if not is_old or (is_new and len(self.new) > len(self.old)):  # one package may contain the other
+            return name
+        return self.new + name.removeprefix(self.old)
+
+    def entry(self, entry: Entry) -> Entry:
+        """Return an entry of a journal as the new modules would have written it."""
+        error = entry.error
+        if entry.kind == "failed":
+            error = self._origin(error)
+        elif error:
+            module, *rest = json.loads(error)
+            error = json.dumps([self.module(module), *rest])
+        return entry._replace(origin=self._origin(entry.origin), error=error)
+
+    def _origin(self, origin: str) -> str:
+        module, colon, name = origin.partition(":")
+        return f"{self.module(module)}:{name}" if colon else origin
+
+    def hiding_old_refusals(self) -> AbstractContextManager[object]:
+        """Keep a replay from finding the subclasses of `Refused` that only the old code has."""
+        subclasses = refusals._subclasses
+
+        def visible(base: type[Refused]) -> Iterator[type[Refused]]:
+            for kind in subclasses(base):
+                module = self.module(kind.__module__)
+                if module == kind.__module__ or look_up(f"{module}:{kind.__qualname__}") is kind:
+                    yield kind
+
+        return patch.object(refusals, "_subclasses", visible)

@@ -4,16 +4,7 @@ Its rule: no receiver uses a wrong value. The wire is plain JSON without type ta
 convert it to. pydantic does the conversions, and is imported only for a value or an annotation that is more
 than JSON.
 
-The sender enforces the rule by decoding what it has encoded, and comparing.
-
-    codec.py       `to_json` and `from_json`
-    stored.py      `to_stored` and `from_stored`, which correct what JSON would change, or refuse it
-    stand_ins.py   what a workflow gets in place of a part that JSON has changed
-    migrations.py  reads the parts that earlier releases marked as lost
-    adapters.py    decides which annotations need a conversion, and has pydantic build it
-    equality.py    finds where a decoded value differs from the original
-    parts.py       walks through the items and fields of a value
-    signatures.py  reads the annotations of a function
+The sender enforces the rule by decoding what it has encoded, and comparing. Begin with `codec.py`.
 """
 
 from .._protocol.stored_text import join_stored, split_stored

@@ -239,7 +239,7 @@ class SyncRun:
         try:
             with suppress(StopAsyncIteration):
                 while True:
-                    # `anext` would hide the wait from `suspension_safety.py`.
+                    # `anext` would hide the wait from `suspension.py`.
                     yield self._wait(race.asend(None))
         finally:
             if current_thread() is self._thread:  # or the garbage collector has come to an ended workflow

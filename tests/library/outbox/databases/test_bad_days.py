@@ -11,9 +11,9 @@ from psycopg_pool import ConnectionPool
 
 from quorumlog import outbox
 from quorumlog.databases.drivers import completed
-from quorumlog.databases.mistakes import is_setup_mistake
+from quorumlog.databases.outages import is_setup_mistake
 from quorumlog.outbox import admin
-from quorumlog.outbox.backlog import survey
+from quorumlog.outbox.admin import survey
 from tests.library.databases.conftest import way
 from tests.library.databases.drivers import ways
 from tests.library.outbox.account import Account

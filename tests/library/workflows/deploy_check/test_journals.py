@@ -9,7 +9,7 @@ import pytest
 from coordinator.storage import workflows
 from quorumlog import Rejected, Run
 from quorumlog._protocol.holds import ROLLBACK_HELD
-from quorumlog.deploy_check.journals import ReadOnlyTransport, read_page, with_whole_journal
+from quorumlog.deploy_check.isolation import ReadOnlyTransport, read_page, with_whole_journal
 from quorumlog.workflows.journal.connection import Connection
 from tests.library.workflows.world import World, run_for, running, until, virtually
 from tests.support.coordinator.without_journal import store_without_journal

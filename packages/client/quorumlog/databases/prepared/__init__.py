@@ -2,10 +2,6 @@
 
 A transaction that nobody can commit or roll back would keep its locks forever. So whatever could prevent that
 is checked before it is prepared.
-
-    base.py      `Prepared`, the interface
-    postgres.py  PREPARE TRANSACTION in PostgreSQL
-    mysql.py     XA statements in MySQL and MariaDB
 """
 
 from __future__ import annotations

@@ -12,8 +12,7 @@ from .kafka import Kafka
 from .kafka_reader import KafkaReader
 from .rabbitmq import RabbitMq
 from .rabbitmq_reader import RabbitMqReader
-from .topics import Topics
-from .workflows import WorkflowRequests
+from .workflows import Topics, WorkflowRequests
 
 
 class Brokers(NamedTuple):

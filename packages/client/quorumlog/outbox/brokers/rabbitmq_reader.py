@@ -11,19 +11,24 @@ stay attached to a queue that has no name any more. So an idle reader asks about
 
 Once it subscribes, no request has a timeout. On a slow link an answer waits behind the prefetched messages,
 and closing the connection would count against the delivery limit of each. Heartbeats end a dead connection.
+
+The memory for prefetched messages is limited here. RabbitMQ limits only their number: it does not implement
+AMQP's `prefetch_size`. Nor can a reader just stop reading its socket, since either side would soon close the
+connection, which counts against the delivery limit of each message. So bodies beyond the limit wait in
+temporary files, which have no name.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
-from typing import Any, Final
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from tempfile import TemporaryFile
+from typing import IO, Any, Final, NamedTuple
 
 from ..destinations import RABBITMQ_KEY_HEADER, exchange_and_key
 from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, NOT_CONNECTED, Record
 from .rabbitmq import CLOSE_S_MAX, broker_url
-from .rabbitmq_prefetch import PREFETCH_RECORDS_MAX, Delivered, Prefetched
 
 LOCK_SUFFIX: Final = ".quorumlog-lock"
 STANDBY_S: Final = 5.0
@@ -35,6 +40,10 @@ _MISSES_MAX: Final = 5
 quorum queue also reports none while its leader does not answer."""
 _PRIORITY: Final = "x-priority"
 """An argument of a subscription that queues accept, and streams refuse. AMQP has no request for the type."""
+
+PREFETCH_RECORDS_MAX: Final = 2 * BATCH_RECORDS_MAX
+PREFETCH_BYTES_MAX: Final = 4 * BATCH_BYTES_MAX
+"""A few batches, so that the next one is there when one is stored."""
 
 
 class RabbitMqReader:
@@ -198,3 +207,55 @@ def _as_bytes(value: object) -> bytes:
     if isinstance(value, bytes | bytearray):
         return bytes(value)
     return b"" if value is None else str(value).encode(errors="surrogateescape")
+
+
+class Delivered(NamedTuple):
+    """A message from the broker."""
+
+    tag: int
+    properties: Any
+    body: bytes
+
+
+class Prefetched:
+    """A queue of messages. The broker limits its length to PREFETCH_RECORDS_MAX."""
+
+    def __init__(self) -> None:
+        self._queue: asyncio.Queue[tuple[Delivered, IO[bytes] | None]] = asyncio.Queue()
+        self._bytes = 0
+
+    def is_empty(self) -> bool:
+        return self._queue.empty()
+
+    async def put(self, message: Any) -> None:
+        """Add a message of aiormq."""
+        file = _written(message.body) if self._bytes + len(message.body) > PREFETCH_BYTES_MAX else None
+        body = b"" if file else message.body
+        self._bytes += len(body)
+        self._queue.put_nowait(
+            (Delivered(message.delivery.delivery_tag, message.header.properties, body), file)
+        )
+
+    async def get(self) -> Delivered:
+        message, file = await self._queue.get()
+        self._bytes -= len(message.body)
+        if file is None:
+            return message
+        with file:
+            return message._replace(body=file.read())
+
+    def close(self) -> None:
+        while not self._queue.empty():
+            if file := self._queue.get_nowait()[1]:
+                file.close()
+
+
+def _written(body: bytes) -> IO[bytes] | None:
+    """Return a file with a body; None if there is no room for one, so that the body must stay in memory."""
+    with suppress(OSError), ExitStack() as on_failure:
+        file = on_failure.enter_context(TemporaryFile())
+        file.write(body)
+        file.seek(0)
+        on_failure.pop_all()
+        return file
+    return None

@@ -1,7 +1,10 @@
-"""Delivers starts of workflows, and messages to them: `workflow://start` and `workflow://message`.
+"""The transports to the coordinator: `workflow://start`, `workflow://message` and `topic://NAME`.
 
 The payload is the body of a request to the coordinator. A row has no address and no credential: those are the
 relay's.
+
+A topic fans out to all its subscribers. A message counts as delivered once all subscribers have processed it.
+So each subscriber gets the messages of a key in order.
 """
 
 from __future__ import annotations
@@ -11,13 +14,14 @@ import time
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from ..._protocol import resending
+from ..._protocol import holds
 from ..._protocol.starts import WITH_FINGERPRINT
-from ...errors import TransactionError
-from ...initiator import nodes_at
+from ...errors import TransactionError, Unavailable
+from ...initiator import Coordinator, nodes_at
 from ...io import LoopIo
 from ...nodes import content_of, message_of
 from ...tls import TlsFiles
+from ..destinations import TopicMessage
 from ..results import SUCCESS, AttemptResult, deferred, failed
 from ..table import Message
 from .interface import Transport
@@ -28,9 +32,9 @@ START_WITH_FINGERPRINT_URL: Final = f"{SCHEME}{WITH_FINGERPRINT}"
 MESSAGE_URL: Final = f"{SCHEME}message"
 
 _PATHS: Final = {
-    START_URL: ("/v1/workflows/start", resending.RESEND_START_PATH),
-    START_WITH_FINGERPRINT_URL: (f"/v1/workflows/{WITH_FINGERPRINT}", resending.RESEND_START_PATH),
-    MESSAGE_URL: ("/v1/workflows/message", resending.RESEND_MESSAGE_PATH),
+    START_URL: ("/v1/workflows/start", holds.RESEND_START_PATH),
+    START_WITH_FINGERPRINT_URL: (f"/v1/workflows/{WITH_FINGERPRINT}", holds.RESEND_START_PATH),
+    MESSAGE_URL: ("/v1/workflows/message", holds.RESEND_MESSAGE_PATH),
 }
 """Where a request goes at first, and after a restore."""
 _RESENT: Final = "/resent/"
@@ -68,12 +72,12 @@ class WorkflowRequests(Transport):
         url, is_resent, _ = message.url.partition(_RESENT)
         if url not in _PATHS:
             return failed(f"{message.url}: this relay does not know the request. Upgrade it")
-        path = f"{_PATHS[url][bool(is_resent)]}?{resending.RESTORED_PARAMETER}={self.known_restore}"
+        path = f"{_PATHS[url][bool(is_resent)]}?{holds.RESTORED_PARAMETER}={self.known_restore}"
         try:
             reply = await self._nodes.post_native(path, message.payload, trace=message.trace)
         except TransactionError as error:
             return failed(f"{message.url}: {error}")
-        if reply.status == 409 and message_of(reply) == resending.UNKNOWN_RESTORE:
+        if reply.status == 409 and message_of(reply) == holds.UNKNOWN_RESTORE:
             self._has_new_restore.set()
             return deferred("")
         if reply.status != 200:
@@ -85,7 +89,7 @@ class WorkflowRequests(Transport):
     async def last_restore(self) -> Restore:
         """Raises TransactionError if the coordinator does not answer, and ConnectionError if it refuses."""
         self._has_new_restore.clear()
-        reply = await self._nodes.post_native(resending.RESTORE_PATH, "{}")
+        reply = await self._nodes.post_native(holds.RESTORE_PATH, "{}")
         if reply.status != 200:
             raise ConnectionError(f"HTTP {reply.status}: {message_of(reply)}")
         fields = content_of(reply)
@@ -98,3 +102,21 @@ class WorkflowRequests(Transport):
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._has_new_restore.wait()
+
+
+class Topics(Transport):
+    """The transport for `topic://`."""
+
+    def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
+        self._coordinator = Coordinator(urls, token=token, timeout_s=timeout_s, **tls._asdict())
+
+    async def close(self) -> None:
+        await self._coordinator.close()
+
+    async def deliver(self, message: Message) -> AttemptResult:
+        """Submit the message and wait for it. A retry has the same id, so it only polls the coordinator."""
+        try:
+            await self._coordinator.run(TopicMessage(message.id, message.url, message.payload))
+        except TransactionError as error:
+            return failed(str(error), was_sent=not isinstance(error, Unavailable))
+        return SUCCESS

@@ -6,6 +6,8 @@ whichever process attempts it, and in whichever form.
 Only what the function does counts against a message, and can get it reversed. An attempt that meets an
 error of the database that is not about the data, or that ends before the function is called, is retried
 without being counted.
+
+pydantic's own text has the keys of dictionaries, and whatever the service's validators quote.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import inspect
 import sysconfig
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from pathlib import PurePath
 from types import FrameType
@@ -23,15 +25,15 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
 from ...databases import Database, WrongUse
-from ...databases.outages import is_fault_of_database
+from ...databases.outages import causes, is_fault_of_database
 from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
 from ...values import signature_of
+from ...values.adapters import adapter_for
 from ..results import SUCCESS, AttemptResult, Verdict, deferred
 from ..table import ASKING, REASON_CHARACTERS_MAX, Message
 from .inbox import received
-from .mismatches import PayloadMismatch, describe_mismatch
 
 SERIES_S_MAX: Final = 0.25
 """After this time a series begins no further message, and leaves its thread to another job."""
@@ -41,6 +43,8 @@ _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
 Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 """Runs a coroutine function on a new connection from the service's source, as a request would."""
+
+_FIELDS_MAX: Final = 3
 
 
 class Outcome(NamedTuple):
@@ -187,3 +191,31 @@ def _required_arguments(function: Callable[..., Any]) -> int:
             continue
         return count
     raise TypeError("a consumer's function takes (handle, payload), or (handle, payload, message)")
+
+
+class PayloadMismatch(ValueError):
+    """A payload does not fit the annotation of a consumer's function."""
+
+
+def describe_mismatch(refusal: Exception, annotation: Any) -> str:
+    """Return the path of each field that does not fit, with pydantic's code for its error."""
+    text = "the payload does not fit the annotation of the function"
+    error: Any = next((each for each in causes(refusal) if hasattr(each, "errors")), None)
+    if error is None or (adapter := adapter_for(annotation)) is None:
+        return text
+    declared, faults = set(_field_names(adapter.core_schema)), []
+    for fault in error.errors()[:_FIELDS_MAX]:
+        path = ".".join(step if step in declared else "*" for step in fault["loc"][1:])
+        faults.append(f"{path or 'as a whole'} ({fault['type']})")
+    return f"{text}: {', '.join(faults)}"
+
+
+def _field_names(schema: Any) -> Iterator[str]:
+    """Yield the names and aliases that the models in a core schema of pydantic declare."""
+    if isinstance(schema, dict):
+        if isinstance(schema.get("fields"), dict):
+            yield from schema["fields"]
+        yield from (schema[key] for key in ("name", "validation_alias") if isinstance(schema.get(key), str))
+        schema = list(schema.values())
+    for part in schema if isinstance(schema, list | tuple) else ():
+        yield from _field_names(part)

@@ -8,6 +8,20 @@ With an asynchronous database, tasks take the place of threads.
 A thread cannot be interrupted. So a call that exceeds the timeout keeps its thread until it returns, and its
 message is not attempted again by this process meanwhile. Only its end shows whether it has failed, or has
 merely waited for a lock. So that is what counts, as the result of the message's next attempt.
+
+A `Batch` calls the function for several messages in one transaction. The function runs in a savepoint. A
+batch decides only the plain cases. Whatever its other messages may have caused is left to a transaction of
+its own (`attempts.py`), and so counts against no message:
+
+    in a batch                                       what follows
+    -----------------------------------------------  ---------------------------------------------------------
+    the function returns, or refuses                 the outcome commits with the batch
+    it raises another exception, or refuses after    its savepoint is rolled back, and it runs alone
+    an error of the database
+    the barrier knows the message already            it runs alone, and gets the recorded outcome
+    the transaction fails as a whole, or times out   each message that was begun runs alone
+    the function commits by itself                   the earlier messages get their rows. Its own row is left
+                                                     unfinished for an operator, as the barrier does
 """
 
 from __future__ import annotations
@@ -17,25 +31,37 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 from math import ceil
 from typing import Any, Final
 
 from ... import io
-from ...databases import Database, Source, use
-from ..connections import use_like_a_request
+from ...barrier_batches import Call, SharedBarrier
+from ...databases import Database, Source, transact, use
+from ...databases.drivers import has_failed
+from ...databases.outages import causes
+from ...errors import Refused
 from ..relay.fairness import URL_SHARES
 from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
-from ..table import Message
-from .attempts import Function, Series
-from .batches import BATCH_S_MAX, MESSAGES_MAX, Batch
+from ..table import Message, use_like_a_request
+from .attempts import Function, Outcome, Series, Use, refusal_of
 
 CLAIMED_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
 WAIT_S_MAX: Final = 10.0
 """A claimed message is given back if it has not begun by then, since its lease must outlast its attempt."""
+
+MESSAGES_MAX: Final = 60
+"""Each takes a savepoint, and a transaction with more than 64 slows down all sessions of PostgreSQL."""
+BATCH_S_MAX: Final = 0.05
+"""After this time a batch begins no further message."""
+LOCK_WAIT_MS: Final = 10
+"""How long a batch waits for a lock of PostgreSQL. It holds those of other messages meanwhile, so it must
+give way long before the server looks for a deadlock, whose victim could be the service's own transaction."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -241,3 +267,102 @@ class Handler:
                 job.is_over.set()
             elif not job.is_over.is_set():  # or the relay has stopped
                 self._waiting.append(job)
+
+
+class Batch:
+    """One transaction. `run` may be in another thread than `outcomes`."""
+
+    def __init__(self, function: Function, parts: Sequence[Sequence[Message]], timeout_s: float) -> None:
+        """Each part has consecutive messages of one job."""
+        self.current = parts[0][0]
+        """The message that was begun last."""
+        self.began_at = time.monotonic()
+        self.why_not_shareable = ""
+        """What it has found out about the function, if that must not share transactions."""
+        self._function = function
+        self._parts = parts
+        self._timeout_s = timeout_s
+        self._barrier = SharedBarrier()
+        self._results: list[list[AttemptResult | None]] = [[] for _ in parts]
+        """For each part, those of the messages that were begun. None means: run it alone."""
+        self._has_begun = self._is_committed = False
+
+    async def run(self, use: Use) -> None:
+        try:
+            await use(self._transact)
+        except Exception:
+            end = partial(self._barrier.end_if_committed, culprit=_call(self.current))
+            with suppress(Exception):  # the messages run alone next, and report it if it lasts
+                if await use(partial(transact, body=end)):
+                    self.why_not_shareable = "the function has committed by itself"
+
+    def outcomes(self, interruption: AttemptResult | None) -> list[Outcome]:
+        """Return the outcome of each part. An interruption is no single message's failure."""
+        if not self._is_committed:
+            first, *others = map(len, self._results)
+            return [Outcome(alone=begun) for begun in (max(first, 1), *others)]
+        return [Outcome(list(filter(None, results)), alone=results.count(None)) for results in self._results]
+
+    async def _transact(self, database: Database) -> None:
+        await transact(database, self._share)
+        self._is_committed = True
+
+    async def _share(self, database: Database) -> None:
+        if self._has_begun:
+            raise RuntimeError("a batch is not repeated after a conflict")
+        self._has_begun = True
+        await database.limit_lock_waits()
+        if database.is_postgres:  # the timeouts free the locks of all if one call hangs
+            limit_ms = ceil(min(self._timeout_s, 24 * 3600) * 1000)
+            limits = (
+                f"CASE WHEN current_setting('{name}') = '0' THEN set_config('{name}', '{limit_ms}', true) END"
+                for name in ("idle_in_transaction_session_timeout", "statement_timeout")
+            )
+            await database.select(
+                f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true), {', '.join(limits)}"
+            )
+        known = await self._barrier.begin(database, [_call(each) for part in self._parts for each in part])
+        await database.set_savepoint()
+        await self._attempt_in_turn(database, known)
+        await database.release_savepoint()
+        await self._barrier.end(database)
+
+    async def _attempt_in_turn(self, database: Database, known: set[Call]) -> None:
+        """Attempt each part up to the first message that does not succeed, until the time is up."""
+        until = time.monotonic() + min(BATCH_S_MAX, self._timeout_s)
+        for part, results in zip(self._parts, self._results, strict=True):
+            for message in part:
+                self.current = message
+                results.append(None)
+                if _call(message) not in known:
+                    results[-1] = await self._attempt(database, message)
+                    database.expire_objects()
+                if reason := database.why_not_shareable():  # the function has added a listener
+                    self.why_not_shareable = reason
+                    raise RuntimeError(reason)
+                if time.monotonic() > until:
+                    return
+                if results[-1] != SUCCESS:
+                    break
+
+    async def _attempt(self, database: Database, message: Message) -> AttemptResult | None:
+        """Call the function in the savepoint, and set the next one. Return None if it must run alone."""
+        try:
+            await database.do(partial(self._function.call, message))
+        except Exception as error:
+            is_aborted = has_failed(database.driver_connection)
+            await database.roll_back_to_savepoint()
+            await database.set_savepoint()
+            if not isinstance(error, Refused) or is_aborted or any(map(database.driver_error, causes(error))):
+                return None
+            result = refusal_of(error)
+            if message.is_reversible:  # otherwise a refusal is not final
+                self._barrier.note_refusal(_call(message), result.refusal)
+            return result
+        await database.renew_savepoint()
+        self._barrier.note_success(_call(message))
+        return SUCCESS
+
+
+def _call(message: Message) -> Call:
+    return Call(message.id, *message.branch)

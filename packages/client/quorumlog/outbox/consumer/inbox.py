@@ -21,8 +21,9 @@ from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import quote_plus
 
 from ..._protocol.trace_context import read_trace
+from ...barrier import Barrier, Json, check_name
 from ...barrier_batches import check_barrier, record_received
-from ...databases import Database
+from ...databases import Database, Source, Work
 from ...databases.statements import listed
 from ...transactions import new_gid
 from ..brokers.interface import Record
@@ -37,10 +38,9 @@ from ..names import (
     with_consumer,
     without_consumer,
 )
-from ..payloads import as_stored
 from ..relay.leases import check_table
 from ..relay.partitions import rewind
-from ..table import Message, insert, now_ms, trace_metadata
+from ..table import Message, as_stored, insert, now_ms, trace_metadata
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
 """Such rows share a statement. Larger ones could exceed MySQL's `max_allowed_packet` together."""
@@ -268,3 +268,27 @@ def _unreadable(row: Columns, body: bytes, problem: str) -> list[Columns]:
         for start in range(0, len(body) or 1, PAYLOAD_BYTES_MAX)
     )
     return [first | {"reason": problem}, *others]
+
+
+def process_once(connection: Source, message_id: str | bytes, work: Work, *, consumer: str) -> Json:
+    """Run `work` in a new transaction and commit, unless this consumer has processed this message before.
+
+    Acknowledge the message to the broker after this has returned.
+
+    Args:
+        connection: The consumer's database, as for `Barrier.call`. It needs the table of
+            `quorumlog.create_table`. If it is asynchronous, await the result.
+        message_id: The header `message-id` in Kafka, or the property `message_id` in RabbitMQ.
+        work: Called with a cursor, connection or session. It must neither commit nor roll back.
+        consumer: A permanent name for this use of the message, such as its queue or consumer group: up to 128
+            characters without spaces. Each name processes a message once. It is the barrier's branch id.
+
+    Returns:
+        The result of `work`, or the recorded result for a duplicate.
+
+    Raises:
+        ValueError: `message_id` or `consumer` is missing or invalid.
+        Exception: Whatever `work` or the database raises. It is safe to retry.
+    """
+    gid = check_name("message_id", message_id.decode() if isinstance(message_id, bytes) else message_id, 128)
+    return Barrier(gid, "msg", check_name("consumer", consumer, 128), "action").call(connection, work)

@@ -1,4 +1,10 @@
-"""The consumer, which moves messages from a broker into the outbox table, and runs a relay for them."""
+"""The consumer, which moves messages from a broker into the outbox table, and runs a relay for them.
+
+On request, a `Forgetter` deletes the consumer's old rows from the barrier's table. Each message leaves two:
+one from when it was stored, and one from when it was processed or given up. Both stay for as long as the
+message is pending or can be reopened, since its next attempt relies on them. The rows of other consumers and
+of participants are never touched.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +16,18 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from math import ceil
 from typing import Any, Final
+from urllib.parse import unquote_to_bytes
 
+from ... import barrier_batches
 from ..._protocol.backoff import backoff_s
+from ...barrier_batches import Call
 from ...databases import Database, Source, transact
 from ...databases.base import Result
+from ...databases.statements import markers, without_scans
 from ...http import split_url
 from ...io import DaemonThread
 from ..brokers.interface import BATCH_RECORDS_MAX, Record
-from ..connections import use_database
-from ..names import UNREADABLE_URL, check_consumer, consumer_of
+from ..names import UNREADABLE_URL, check_consumer, consumer_of, with_consumer
 from ..relay import Relay
 from ..relay.delivery import Delivery
 from ..relay.fairness import SLOT, URL_SHARES
@@ -27,9 +36,19 @@ from ..relay.loop import Attempted
 from ..relay.poller import Poller
 from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
 from ..results import AttemptResult, Verdict
-from ..table import FAILURES_MAX, REVERSING, WAITING, Message, check_options, check_reversal, printable
-from ..throttled_log import first_line
-from .forgetting import Forgetter
+from ..table import (
+    FAILURES_MAX,
+    PLAIN_BRANCH,
+    REVERSIBLE_BRANCH,
+    REVERSING,
+    WAITING,
+    Message,
+    check_options,
+    check_reversal,
+    printable,
+    use_database,
+)
+from ..throttled_log import ThrottledLog, first_line
 from .handlers import CLAIMED_S, Handler
 from .inbox import Inbox
 
@@ -41,6 +60,12 @@ LINGER_S: Final = 0.03
 LINGER_DELIVERIES_MIN: Final = 4
 """With this many deliveries in flight, the next poll waits up to LINGER_S for them, to record their results
 in one commit. A poll costs as much as a delivery, and competes with the participant for the same database."""
+
+FORGET_PAGE_ROWS: Final = 500
+"""Rows to read and delete per transaction, so that nobody waits long for its locks."""
+ROUND_PAUSE_S_MAX: Final = 3600.0
+"""After the last page it pauses for a tenth of the age at which ids are forgotten, up to this."""
+FORGET_RETRY_S: Final = 10.0
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -332,3 +357,65 @@ class Consumer(Relay):
 
 def _is_final_refusal(message: Message, result: AttemptResult) -> bool:
     return message.state == WAITING and message.is_reversible and result.verdict is Verdict.REFUSED
+
+
+class Forgetter:
+    """Walks through the barrier's table again and again, in small steps."""
+
+    def __init__(self, consumer: str, after_s: float) -> None:
+        if not after_s >= 1:
+            raise ValueError("forget_after_s must be at least 1")
+        self._consumer = consumer
+        self._after_s = after_s
+        self._cursor = ""
+        self._log = ThrottledLog()
+
+    async def run(self, connect: Source, thread: DaemonThread) -> None:
+        """Run until cancelled. It works a fifth of the time while it finds rows, and else a twentieth."""
+        while True:
+            began_at = time.monotonic()
+            try:
+                has_deleted = await use_database(connect, self._step, thread)
+            except Exception as error:
+                text = "the consumer %s cannot forget old ids, and will retry: %s"
+                self._log.warn("failure", text, self._consumer, first_line(error))
+                await asyncio.sleep(FORGET_RETRY_S)
+                continue
+            if self._cursor:
+                await asyncio.sleep((time.monotonic() - began_at) * (4 if has_deleted else 19))
+            else:
+                await asyncio.sleep(min(self._after_s / 10, ROUND_PAUSE_S_MAX))
+
+    async def _step(self, database: Database) -> bool:
+        """Clean the next page, and return whether it had anything to delete."""
+
+        async def clean(database: Database) -> tuple[bool, str]:
+            async with without_scans(database):
+                old, cursor = await barrier_batches.find_old(
+                    database, self._cursor, self._after_s, FORGET_PAGE_ROWS
+                )
+                ids = {call: message_id for call in old if (message_id := self._message_id(call))}
+                needed = await _unfinished(database, set(ids.values())) if ids else set()
+                if expired := [call for call, message_id in ids.items() if message_id not in needed]:
+                    await database.limit_lock_waits()
+                    await barrier_batches.delete(database, expired)
+            return bool(expired), cursor
+
+        has_deleted, self._cursor = await transact(database, clean)
+        return has_deleted
+
+    def _message_id(self, call: Call) -> str:
+        """Return the id in the outbox table of the message that a row belongs to; "" if it is not ours."""
+        branch = call.branch_id, call.op
+        if consumer_of(call.gid) == self._consumer and branch in (PLAIN_BRANCH, REVERSIBLE_BRANCH):
+            return call.gid
+        if branch == (self._consumer, "action"):
+            return with_consumer(unquote_to_bytes(call.gid), self._consumer)
+        return ""
+
+
+async def _unfinished(database: Database, message_ids: set[str]) -> set[str]:
+    """Return those of the messages that may still be attempted."""
+    query = f"SELECT id, is_open, state FROM quorumlog_outbox WHERE id IN ({markers(message_ids)})"  # noqa: S608
+    rows = await database.select(query, *message_ids)
+    return {message_id for message_id, is_open, state in rows if is_open or state == "dropped"}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import time
-from collections.abc import Collection, Hashable, Mapping
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final, Self, TypeAlias
 
@@ -20,13 +21,10 @@ from ...loops import start_loop
 from ...prefix_headers import Headers
 from ...tls import ClientTls, File, TlsFiles
 from ..brokers import Brokers
-from ..connections import use_database
 from ..results import SUCCESS, AttemptResult, Verdict
-from ..signals import until_signal
-from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message, printable
+from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message, printable, use_database
 from ..throttled_log import ThrottledLog, first_line
-from .credentials import Credentials
-from .delivery import Delivery
+from .delivery import Credentials, Delivery
 from .leases import BACKOFF_S_MAX, next_state
 from .poller import Poller
 from .resender import Resender
@@ -280,3 +278,12 @@ class Relay:
         if problem != self._last_error:
             self._last_error = problem
             logger.warning("the outbox's database failed, and the relay will retry: %s", problem)
+
+
+async def until_signal(run: Callable[[asyncio.Event], Awaitable[None]]) -> None:
+    """Await `run` with an event that SIGINT and SIGTERM set."""
+    stopped = asyncio.Event()
+    with suppress(RuntimeError):  # on Windows, where an interrupt ends the process at once
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    await run(stopped)

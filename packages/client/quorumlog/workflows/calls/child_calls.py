@@ -29,7 +29,7 @@ from ..determinism.child_ids import data_of_start, describe_start, digest_of, ke
 from ..determinism.fingerprints import Inputs
 from ..determinism.inputs import Input
 from ..execution.attempts import Attempts
-from ..execution.context import CALLER, Caller
+from ..execution.state import CALLER, Caller
 from ..journal.connection import AccessDenied, Answer, Cluster
 from ..migrations.digests import digest_of_post
 from ..replay.identity import identify, is_call_of_workflow

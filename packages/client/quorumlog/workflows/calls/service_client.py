@@ -1,16 +1,21 @@
 """The requests about a service's workflows that any process can make: start, await, signal and cancel.
 
 `WorkflowClient` needs no more than this. A `Worker` extends it, and runs the workflows that it starts itself.
+
+`Results` waits for workflows that run elsewhere with long polls. A long poll names the workflows that were
+awaited when it was sent. So that a new one need not wait long for the next, workflows are polled with a short
+timeout at first, and with a long one after that.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextvars import Context
 from functools import partial
+from itertools import islice
 from math import inf
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.starts import WITH_FINGERPRINT
@@ -28,25 +33,32 @@ from ...errors import (
 )
 from ...initiator import TIMEOUT_S, urls_of
 from ...tracing import current_trace
-from ..execution.context import current_caller
+from ..execution.state import current_caller
 from ..introspection.tasks import start_task
 from ..journal.connection import AccessDenied, Answer, Cluster, Connection, Transport, rejection
 from ..replay.outcomes import Ended
 from ..runtime.slots import Slots
-from ..serialization.arguments import (
-    are_equal_arguments,
-    decode_result,
-)
+from ..serialization.arguments import are_equal_arguments, decode_result
 from ..steps.branches import Branch
 from .child_calls import ChildCall
 from .requests import Call, check_gid, encode_event, message_fields
-from .results import Results
 
 Value = TypeVar("Value")
 
 Status: TypeAlias = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
 """A workflow counts as running until it has ended, also while it is queued, waits or is being compensated,
 unless it needs attention: it has halted, a step keeps failing, or it would wait forever."""
+
+WATCHED_MAX: Final = 1_000
+"""Workflows in one request. With more, they take turns."""
+RECENT_S: Final = 2.0
+RECENT_POLL_S: Final = 0.05
+POLL_S: Final = 1.0
+PAUSE_S: Final = 0.002
+"""The delay between two polls, which return as soon as a workflow has ended."""
+
+Outcome: TypeAlias = Ended | Exception | None
+"""How a workflow has ended in this process, or what has halted it. None means: ask the coordinator."""
 
 
 class ServiceClient:
@@ -286,3 +298,101 @@ def _result(gid: str, ended: Ended, returns: Any) -> Any:
     if current_caller() is None:
         read_ack(ended.ack, gid)
     return decode_result(ended.text, returns)
+
+
+class Results:
+    def __init__(
+        self,
+        connection: Connection,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        runs_here: Callable[[str], bool],
+    ) -> None:
+        """Whoever runs a workflow here calls `wake` when that ends."""
+        self._connection = connection
+        self._spawn = spawn
+        self._runs_here = runs_here
+        self._waiters: dict[str, dict[asyncio.Future[Outcome], None]] = {}
+        self._watched: dict[float, dict[str, float]] = {RECENT_POLL_S: {}, POLL_S: {}}
+        """By the timeout of their polls: the workflows that run elsewhere, and since when each is awaited."""
+        self._pollers: dict[float, asyncio.Task[None]] = {}
+
+    async def wait(self, gid: str) -> Ended | None:
+        """Return the outcome of a workflow that ends here, or raise what halts it. None means: ask again."""
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[Outcome] = loop.create_future()
+        if gid not in self._waiters and not self._runs_here(gid):
+            self._watch(RECENT_POLL_S, gid, loop.time())
+        waiters = self._waiters.setdefault(gid, {})
+        waiters[waiter] = None
+        try:
+            outcome = await waiter
+        finally:
+            del waiters[waiter]
+            if not waiters and self._waiters.get(gid) is waiters:
+                self.wake(gid, None)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    def wake(self, gid: str, outcome: Outcome) -> None:
+        for watched in self._watched.values():
+            watched.pop(gid, None)
+        for waiter in self._waiters.pop(gid, ()):
+            if not waiter.done():
+                waiter.set_result(outcome)
+
+    def fail(self, problem: str) -> None:
+        """Tell all callers that the outcome is unknown. Their workflows are stored, and go on."""
+        for gid in [*self._waiters]:
+            self.wake(gid, OutcomeUnknown(gid, problem))
+
+    def close(self) -> None:
+        for gid in [*self._waiters]:
+            self.wake(gid, None)
+
+    def _watch(self, poll_s: float, gid: str, since_s: float) -> None:
+        self._watched[poll_s][gid] = since_s
+        if poll_s not in self._pollers or self._pollers[poll_s].done():
+            self._pollers[poll_s] = self._spawn(self._poll_all(poll_s))
+
+    async def _poll_all(self, poll_s: float) -> None:
+        watched, loop = self._watched[poll_s], asyncio.get_running_loop()
+        while watched:
+            gids = take_turns(watched)
+            has_more = len(watched) > len(gids)
+            ended = await self._poll(gids, 0 if has_more else poll_s)
+            # Workflows from a queue may all have run here in the end. Then the next poll can wait as well.
+            is_useless = bool(ended) and all(gid not in watched or self._runs_here(gid) for gid in ended)
+            self._wake_all(ended)
+            for gid in gids if poll_s == RECENT_POLL_S else ():
+                if gid in watched and loop.time() > watched[gid] + RECENT_S:
+                    self._watch(POLL_S, gid, watched.pop(gid))
+            await asyncio.sleep(RECENT_POLL_S if has_more or is_useless else PAUSE_S)
+
+    async def _poll(self, gids: list[str], wait_s: float) -> Sequence[str]:
+        """Return the workflows to ask about."""
+        try:
+            answer = await self._connection.request(
+                "await", {"awaited": gids, "wait_ms": round(wait_s * 1000)}
+            )
+        except TransactionError as error:  # callers wait through an outage, but learn of a refusal
+            await asyncio.sleep(POLL_S)
+            return gids if isinstance(error, Rejected) else ()
+        ended: list[str] = answer["ended"]
+        return ended
+
+    def _wake_all(self, ended: Sequence[str]) -> None:
+        for gid in ended:
+            if not self._runs_here(gid):
+                self.wake(gid, None)
+            for watched in self._watched.values():
+                watched.pop(gid, None)
+
+
+def take_turns(items: dict[str, Any]) -> list[str]:
+    """Return as many keys as fit into a request. If there are more, move those to the end."""
+    first = [*islice(items, WATCHED_MAX)]
+    if len(items) > WATCHED_MAX:
+        for key in first:
+            items[key] = items.pop(key)
+    return first

@@ -33,9 +33,9 @@ from uuid import UUID
 
 from ..._protocol.redaction import is_credential_name
 from ...values import parameters_of
+from ...values.parts import field_names, has_default
 from ..introspection.functions import closure_of, positional_defaults, unwrap
 from ..introspection.shared_state import package_of
-from ..serialization.fields import field_names, has_default
 
 VALUES_MAX: Final = 64
 """How many values of a step are described one by one. Further containers count as one value each."""

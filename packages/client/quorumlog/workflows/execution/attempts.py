@@ -1,4 +1,8 @@
-"""Executes one step or compensation, and retries it as its policy allows."""
+"""Executes one step or compensation, retries it as its policy allows, and reports its failures.
+
+The coordinator counts all failed attempts, and keeps some for operators. A report travels as an entry of the
+kind `error`, but does not come back: it is no part of the journal.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context
+from pathlib import Path
+from traceback import TracebackException
 from typing import Any, Final, TypeVar
 
 from ..._protocol.entries import Entry
 from ..._protocol.hints import tx_command
+from ..._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
 from ...databases import WrongUse
@@ -20,16 +27,15 @@ from ...tracing import has_tracer, span
 from ...values import NotStorable
 from ..determinism.unusable_results import LOST
 from ..introspection.tasks import start_task
+from ..journal.journal import Journal
 from ..options import SECONDS_MAX
 from ..replay.identity import is_call_of_workflow
 from ..replay.outcomes import stopped_fields
 from ..replay.scopes import Operation, Work
 from ..serialization.refusals import encode_class, failure_fields, text_of
 from ..signals import Gone, Halted, Held, ResultLost
-from .context import CALLER
-from .failures import FailureReports, failure_entry
 from .restores import check_refusal
-from .state import ExecutionState
+from .state import CALLER, ExecutionState
 
 Result = TypeVar("Result")
 
@@ -42,6 +48,12 @@ _ID_REUSED: Final = (
     " The earlier work stands, unless it was undone. Check this workflow's steps, and run `{stop}`, or"
     " `tx rollback` to compensate them"
 )
+
+UNTHROTTLED_MAX: Final = 5
+INTERVAL_S: Final = 1.0
+"""After its first failures, a step makes at most one report in this time, however short its backoff is."""
+
+_LIBRARY: Final = Path(__file__).parents[2]
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -392,3 +404,62 @@ async def uncancelled(function: Callable[[], Awaitable[Result]]) -> Result:
         if task is None or task.cancelling():
             raise
         raise RuntimeError("what it awaited was cancelled") from error
+
+
+def failure_entry(error: BaseException) -> Entry:
+    """Return the report of an exception, without credentials. The caller adds the step and the times."""
+    kind = type(error)
+    return Entry(
+        "error",
+        error=f"{kind.__module__}:{kind.__qualname__}",
+        data=redact(text_of(error))[:MESSAGE_CHARACTERS_MAX],
+        traceback=_traceback_of(error),
+        attempts=1,
+    )
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Leave out the library's frames, and the message at the end, which may differ in every attempt."""
+    found = TracebackException.from_exception(error)
+    found.stack[:] = [frame for frame in found.stack if not Path(frame.filename).is_relative_to(_LIBRARY)]
+    text = "".join(found.format()).removesuffix("".join(found.format_exception_only())).rstrip()
+    text = redact(text).encode(errors="replace").decode()
+    if len(text) <= TRACEBACK_CHARACTERS_MAX:
+        return text
+    return "...\n" + text[4 - TRACEBACK_CHARACTERS_MAX :].split("\n", 1)[-1]
+
+
+class FailureReports:
+    """Rate-limits the failure reports of one step. A delayed one is merged into the next, and counted."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._count = 0
+        self._held: Entry | None = None
+        self._last: Entry | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, entry: Entry) -> None:
+        self._count += 1
+        self._held = entry._replace(attempts=self._held.attempts + 1) if self._held else entry
+        if self._count <= UNTHROTTLED_MAX:
+            self.flush()
+        elif self._timer is None:
+            self._tick()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self.flush()
+
+    def _tick(self) -> None:
+        self._timer = None
+        if self._held is not None:
+            if not (self._last and self._journal.is_queued(self._last)):  # as in an outage
+                self.flush()
+            self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick, context=Context())
+
+    def flush(self) -> None:
+        if self._held is not None:
+            self._journal.append(self._held)
+            self._last, self._held = self._held, None

@@ -32,14 +32,13 @@ from ..determinism.fingerprints import Inputs
 from ..introspection.tasks import start_task
 from ..journal.connection import Answer, Connection
 from ..journal.journal import Journal
-from ..migrations.legacy_replay import LegacyReplay
+from ..migrations.legacy import LegacyReplay
 from ..replay.outcomes import Ended
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..serialization.refusals import describe_bug, reason_to_roll_back, text_of
 from ..signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
-from .attempts import Attempts, uncancelled
-from .failures import failure_entry
+from .attempts import Attempts, failure_entry, uncancelled
 from .restores import check_barriers, check_rollback, held_as_resent
 from .rollback import CancelChild, Rollback
 from .state import STALL_S, Environment, ExecutionState, Rewind

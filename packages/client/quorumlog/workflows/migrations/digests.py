@@ -25,8 +25,8 @@ from uuid import UUID
 
 from ..._protocol.redaction import is_secret_name
 from ...values import is_model, parameters_of
+from ...values.parts import field_names, has_default
 from ..introspection.functions import closure_of, positional_defaults
-from ..serialization.fields import field_names, has_default
 
 Field: TypeAlias = tuple[type, str]
 """A class, and the name of one of its fields."""

@@ -25,8 +25,8 @@ from ..._protocol.entries import Entry
 from ..._protocol.redaction import is_credential_name
 from ...transactions import to_payload
 from ...values import NotStorable, to_exact_json
+from ...values.parts import field_names
 from ..introspection.functions import bound_to
-from ..serialization.fields import field_names
 from .digests import VALUES_MAX, Digest
 
 _HASHES: Final = re.compile(r"([dpt])\d+\.([0-9a-f]{8})")

@@ -541,7 +541,7 @@ class Replay:
             operation.result.set_result(entry)
             self.schedule()
 
-    # --- hooks for migrations/legacy_replay.py --------------------------------------------------------------
+    # --- hooks for migrations/legacy.py --------------------------------------------------------------
 
     def _seen_at(self, position: int) -> int:
         """Convert a position to a value of `Entry.seen`."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from ...databases import scopes
 from ...databases.scopes import close_connections as close_connections
 from ...databases.scopes import current_application as current_application
-from ..execution.context import CALLER
+from ..execution.state import CALLER
 
 REMEMBERED_WORKFLOWS_MAX: Final = 10_000
 """Workflows whose application is remembered. That matters only in a process with several applications."""

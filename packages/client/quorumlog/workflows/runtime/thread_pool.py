@@ -16,7 +16,7 @@ from threading import Thread, local
 from typing import Any, Final, TypeVar
 
 from ..execution.attempts import Attempts
-from ..execution.context import CALLER
+from ..execution.state import CALLER
 from ..signals import Gone
 from .frameworks import close_connections, like_a_request
 

@@ -22,8 +22,8 @@ from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, get_origin
 
 from ...values import is_model, parameter_types, signature_of, to_json
+from ...values.parts import field_names
 from ..introspection.functions import uses_only_literals
-from .fields import field_names
 
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
 _EXPONENT_MAX: Final = 30

@@ -11,8 +11,8 @@ from types import CoroutineType
 from typing import Any, Final, TypeVar
 
 from ..._protocol.entries import ELSEWHERE, Entry
-from ..execution.context import CALLER
 from ..execution.execution import Execution
+from ..execution.state import CALLER
 from ..introspection.tasks import (
     WAIT_FOR_HAS_TASK,
     coroutine_in_wait_for,

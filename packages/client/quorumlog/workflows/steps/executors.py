@@ -15,8 +15,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Self
 
-from ..introspection.cleanup import has_cleanup_within
-from ..introspection.tasks import awaited_by
+from ..introspection.tasks import awaited_by, has_cleanup_within
 
 _JOBS: Final[ContextVar[Jobs | None]] = ContextVar("jobs", default=None)
 

@@ -25,8 +25,7 @@ from ..._protocol.trace_context import read_trace
 from ...errors import Rejected, TransactionError
 from ...tracing import resume_trace
 from ...values import result_type
-from ..calls.results import take_turns
-from ..calls.service_client import ServiceClient
+from ..calls.service_client import ServiceClient, take_turns
 from ..execution.execution import Execution
 from ..execution.rollback import CancelChild
 from ..execution.state import Environment

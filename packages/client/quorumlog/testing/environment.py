@@ -21,7 +21,7 @@ from ..http import Reply
 from ..io import LoopIo
 from ..nodes import Nodes
 from ..workflows import Workflows
-from ..workflows.execution.context import CALLER
+from ..workflows.execution.state import CALLER
 from ..workflows.runtime.environment import RealEnvironment
 from ..workflows.steps.branches import Branch
 from .io_loop import IoLoop

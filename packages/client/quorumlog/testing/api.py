@@ -1,0 +1,278 @@
+"""The public functions: run a workflow once, with faults at every point, or across a deploy."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from .._protocol.state import Status
+from ..databases import Source
+from ..errors import RolledBack
+from ..outbox import Relay
+from ..transactions import Saga
+from ..values import InvalidValue, result_type
+from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
+from ..workflows.serialization.arguments import decode_result
+from .faults import MAY_ROLL_BACK, Fault, faults_at, stops_during_rollback
+from .io_loop import WaitsForever
+from .runner import AnyWorkflow, Outcome, Runner, RunResult, asynchronous, set_up
+from .services import Service
+
+_HINTS: Final = {
+    r"No worker of .* has a workflow called": (
+        "Keep a function of the old name until all its workflows have ended."
+    ),
+    r"an argument that it was started with|TypeError: .*\(\) (missing|takes|got)": (
+        "Running workflows keep their arguments. Keep the old parameters, give each new one a default, and"
+        " let the annotations accept the old values."
+    ),
+    r"the recorded result of": (
+        "Running workflows keep the results of their steps. Give each new field a default, or let the"
+        " return annotation accept the old values too."
+    ),
+    r"had the compensation": "Keep the compensation for as long as a workflow with this step may roll back.",
+    r"no such subclass of Refused": "Keep the exception class until all workflows that got it have ended.",
+    r"nondeterminism|its replay waits": (
+        'Put the change under `if await run.patched("a-name"):`, and keep the old steps for the other case.'
+        "\n      If a function was only renamed, give the step its old name with `name=`."
+    ),
+    r"waits for (the event|a message)": "If the new code is meant to wait for that, give it to the test.",
+    r"": (
+        "The new code must handle what the old code has recorded and done so far. With"
+        ' `await run.patched("a-name")`, it can tell old workflows from new ones.'
+    ),
+}
+"""By a pattern for the cause. The first that matches counts."""
+
+
+def run_once(
+    what: AnyWorkflow | Saga | None = None,
+    *arguments: Any,
+    fresh: Callable[[], object] = lambda: None,
+    services: Mapping[str, Service] | None = None,
+    events: Mapping[str, Any] | None = None,
+    messages: Mapping[str, Sequence[Any]] | None = None,
+    workers: Sequence[Workflows | SyncWorkflows] = (),
+    rounds: int | None = None,
+    outbox: Source | Relay | None = None,
+    start: Callable[[], object] | None = None,
+) -> Any:
+    """Run a workflow or saga with your real services and databases, but without a cluster or a broker.
+
+    It returns once all workflows have ended, and all messages are processed. The journal is in memory and
+    time is virtual, so sleeps, backoff and timers take no real time. Call it without `await`, also in a test
+    defined with `async def`, whose event loop it then uses.
+
+    Your code may await real I/O. The clock runs at its real speed meanwhile, and a wait of 30 seconds fails
+    the test. Functions defined with `def` run one at a time in the calling thread.
+
+    Args:
+        what: A function decorated with `@flows.workflow`, or a `Saga` without `then` and `passes_results`.
+            Leave it out to test only `start` and its messages.
+        *arguments: The workflow's arguments.
+        fresh: Called first, to reset your data. It may be `async`. By default, nothing is reset.
+        services: Who is at each URL. For a prefix such as "http://wallet:8082": an ASGI or WSGI application.
+            For a whole URL: a function of the query and the body, which returns a `Response`. For
+            `kafka://TOPIC` and `rabbitmq://...`: an `outbox.Consumer`, or its function, which then gets the
+            database `outbox`; or a list of those, which may be empty. None by default.
+        events: The value of each event that the workflow awaits with `run.event`, by name. None by default.
+        messages: The values that the workflow receives with `run.receive`, as a list for each name. Like
+            events, they are there when a workflow starts, also a child. None by default.
+        workers: The `Workflows` of other services, whose workflows a step starts through a client. Without
+            their worker, those are stored but never run.
+        rounds: For a workflow that never ends: the run is over once it has continued as new this many times,
+            or only waits for an event or a message that will not come. By default, it must end.
+        outbox: Your database, or your `outbox.Relay`, or a list of those. A simulated relay then delivers the
+            messages of its outbox. None by default.
+        start: A function that starts the workflow in place of `*arguments`, as your web process does. It may
+            be `async`. It may go on to sleep, to send events and messages, and to cancel. None by default.
+
+    Returns:
+        The workflow's result, converted by its annotation. None without one, or if `rounds` has stopped it.
+
+    Raises:
+        RolledBack: The workflow was rolled back.
+        AssertionError: A step keeps failing, a message is stuck, or `services` lacks a URL.
+        Exception: Whatever has halted the workflow, or `start` has raised. It has the trace as a note.
+        TypeError: An argument has another type.
+        ValueError: A value is not JSON or exceeds a limit, or the saga uses `then` or `passes_results`.
+        RuntimeError: The workflow waits forever, or the running event loop is not asyncio's selector loop.
+    """
+    setup = set_up(
+        what, arguments, services, events, messages, workers, rounds, outbox, start, is_strict=True
+    )
+    with Runner(setup, fresh) as runner:
+        record = runner.run_without_faults(None).record
+    if record is None or setup.workflow is None or not record.has_ended:
+        return None
+    if record.status is not Status.SUCCEED:
+        error = RolledBack(record.gid, record.reported_text)
+        error.may_be_committed = record.may_be_committed
+        raise error
+    return decode_result(record.text, result_type(setup.workflow.function))
+
+
+def everywhere(
+    what: AnyWorkflow | Saga | None = None,
+    *arguments: Any,
+    check: Callable[[Outcome], object],
+    fresh: Callable[[], object] = lambda: None,
+    services: Mapping[str, Service] | None = None,
+    events: Mapping[str, Any] | None = None,
+    messages: Mapping[str, Sequence[Any]] | None = None,
+    workers: Sequence[Workflows | SyncWorkflows] = (),
+    rounds: int | None = None,
+    cancels: bool = False,
+    outbox: Source | Relay | None = None,
+    start: Callable[[], object] | None = None,
+) -> int:
+    """Run a workflow or saga many times, with a crash or other fault at every point, and check each outcome.
+
+    The worker crashes before and after each step and each write to the journal, also during a rollback. Steps
+    refuse, fail, run twice, time out and use up their attempts, and calls to services arrive late. The
+    journal is in memory and time is virtual, so sleeps, backoff and timers take no real time.
+
+    The arguments are those of `run_once`, so one set-up serves both.
+
+    Args:
+        what, *arguments, services, events, messages, workers, rounds, outbox: As for `run_once`. The relay
+            crashes before and after each delivery, and loses responses. Unless `services` has the URL of a
+            broker, a message that nobody handles does not fail the test.
+        check: Called with the `Outcome` after each run. It raises or returns False if an invariant is
+            violated, such as an apple that was taken but not paid for. It may be `async`. A run is not
+            checked if an injected failure has halted it after a point of no return.
+        fresh: Called before each run to reset your data. It may be `async`. By default, nothing is reset.
+        cancels: Whether to also cancel the workflow at every point. It is then rolled back even after a step
+            that has no compensation. False by default.
+        start: As for `run_once`. It must use the same workflow id each time. It never crashes, and in a run
+            with a fault it may end with `Rejected` or `RolledBack`.
+
+    Returns:
+        The number of runs.
+
+    Raises:
+        AssertionError: A run with faults failed. The message has the shortest trace that leads there. If the
+            first run, which has no faults, fails, its own exception is raised with the trace as a note.
+        TypeError, ValueError, RuntimeError: As for `run_once`.
+    """
+    setup = set_up(what, arguments, services, events, messages, workers, rounds, outbox, start)
+    with Runner(setup, fresh) as runner:
+        faults = [*faults_at(runner.run_without_faults(check).events, cancels=cancels)]
+        single = _run_each(runner, ([fault] for fault in faults), check)
+        runs = zip(faults, (run.events for run in single), strict=True)
+        _run_each(runner, stops_during_rollback(runs, "crash"), check)
+    return runner.runs
+
+
+def _run_each(
+    runner: Runner, all_faults: Iterable[Sequence[Fault]], check: Callable[[Outcome], object]
+) -> list[RunResult]:
+    """Run once for each sequence of faults. Raises the error that has the shortest trace."""
+    runs = []
+    for faults in all_faults:
+        runs.append(runner.run(faults, check))
+        if isinstance(runs[-1].error, WaitsForever):  # each further one may take as long
+            break
+    if wrong := [run for run in runs if run.error is not None]:
+        shortest = min(wrong, key=lambda run: (len(run.events), len(run.trace)))
+        error = shortest.error
+        name = "" if isinstance(error, AssertionError) else f"{type(error).__name__}: "
+        raise AssertionError(f"{name}{error}\n\nThe shortest failing trace:\n{shortest.trace}") from error
+    return runs
+
+
+def across_deploy(
+    old: AnyWorkflow,
+    new: AnyWorkflow,
+    *arguments: Any,
+    check: Callable[[Outcome], object] | None = None,
+    fresh: Callable[[], object] = lambda: None,
+    services: Mapping[str, Service] | None = None,
+    events: Mapping[str, Any] | None = None,
+    messages: Mapping[str, Sequence[Any]] | None = None,
+    workers: Sequence[Workflows | SyncWorkflows] = (),
+    rounds: int | None = None,
+    cancels: bool = False,
+    outbox: Source | Relay | None = None,
+    start: Callable[[], object] | None = None,
+) -> int:
+    """Stop a workflow's old code at every point, and check that the new code brings it to an end.
+
+    The old worker stops before and after each step and each write to the journal, while the workflow waits,
+    and during the rollbacks that follow a refusal, a failure or a cancel. A worker with the new code then
+    takes over, also the children. Like `everywhere`, this runs in memory and on virtual time.
+
+    Args:
+        old: The workflow as it runs in production. Its module or package counts as an earlier version of
+            that of `new`, whatever its name.
+        new: The workflow after the deploy. It belongs to another `Workflows` with the same service name.
+        *arguments: The arguments with which the old code starts the workflow.
+        check: Called with the `Outcome` after each deploy, as for `everywhere`. By default, any end is right.
+        fresh, services, events, messages, workers, rounds, outbox, start: As for `everywhere`.
+        cancels: Whether `check` also gets the runs in which the test cancels the workflow. Those must not get
+            stuck in any case. False by default.
+
+    Returns:
+        The number of runs.
+
+    Raises:
+        AssertionError: A workflow would get stuck, or `check` failed. The message has the first such place,
+            the cause, a hint and the trace. If the old code fails without any fault, its own exception is
+            raised with the trace as a note.
+        TypeError, ValueError, RuntimeError: As for `everywhere`, or the workflows do not belong to two
+            workers of one service.
+    """
+    if not all(isinstance(each, Workflow | SyncWorkflow) for each in (old, new)):
+        raise TypeError("pass the old and the new workflow, each a function with @flows.workflow")
+    before, after = asynchronous(old)._flows, asynchronous(new)._flows
+    if before is after or before._settings.service != after._settings.service:
+        raise ValueError("the old and the new workflow must belong to two `Workflows` with the same name")
+    setup = set_up(old, arguments, services, events, messages, workers, rounds, outbox, start)
+    with Runner(setup._replace(successor=asynchronous(new)), fresh) as runner:
+        for faults in _deploys(runner):
+            is_checked = cancels or faults[0].kind != "cancel"
+            run = runner.run(faults, check if is_checked else None)
+            if run.error is not None:
+                raise AssertionError(_report(faults, run, run.error)) from run.error
+            if run.outcome is not None and (resumed := after._functions.get(asynchronous(old).name)):
+                _check_result(run.outcome, resumed.function)
+    return runner.runs
+
+
+def _deploys(runner: Runner) -> Iterator[Sequence[Fault]]:
+    """Yield the faults of each run with a deploy: first on the way forward, then during rollbacks.
+
+    The runs of the old code alone only find the places. If it fails in one, the new code may be the fix.
+    """
+    events = runner.run_without_faults(None).events
+    yield from ([Fault(event, "deploy")] for event in events)
+    faults = (fault for fault in faults_at(events, cancels=True) if fault.kind in MAY_ROLL_BACK)
+    runs = ((fault, runner.run([fault], None).events) for fault in faults)
+    yield from stops_during_rollback(runs, "deploy")
+
+
+def _check_result(outcome: Outcome, function: Callable[..., Any]) -> None:
+    """Raise AssertionError unless the callers of the new code can read a workflow's result."""
+    try:
+        decode_result(json.dumps(outcome.result), result_type(function))
+    except InvalidValue as error:
+        raise AssertionError(
+            "After this deploy, `run` and `result` would fail for a workflow that the old code has finished."
+            f"\n\nCause: its result is {error}\nHint: Give each new field a default, or let the return"
+            " annotation accept the old values too."
+        ) from None
+
+
+def _report(faults: Sequence[Fault], run: RunResult, error: Exception) -> str:
+    text = "\n".join([str(error), *getattr(error, "__notes__", ())])
+    is_own = isinstance(error, AssertionError) or type(error).__module__.startswith("quorumlog.")
+    cause = text if is_own else f"{type(error).__name__}: {text}"
+    hint = next(hint for pattern, hint in _HINTS.items() if re.search(pattern, cause))
+    problem = "a workflow would get stuck" if run.outcome is None else "`check` would fail for a workflow"
+    earlier = ", after the fault that the trace shows" if len(faults) > 1 else ""
+    return (
+        f"After this deploy, {problem}.\n\nPlace: {faults[-1].at.text}{earlier}\nCause: {cause}\n"
+        f"Hint: {hint}\n\nThe trace:\n{run.trace}"
+    )
