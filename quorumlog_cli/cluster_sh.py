@@ -2,10 +2,9 @@
 
 import sys
 
-from quorumlog_cli.commands.cluster.subcommands import main
+from quorumlog_cli.commands.cluster import main
 from quorumlog_cli.console.exits import Exit, complain
-from quorumlog_cli.console.grpcio_settings import configure_grpcio
-from quorumlog_cli.console.streams import occupy_standard_streams, run_with_checked_output
+from quorumlog_cli.console.process import configure_grpcio, occupy_standard_streams, run_with_checked_output
 
 if __name__ == "__main__":
     occupy_standard_streams()

@@ -21,7 +21,7 @@ from docs.reference.store_client import store_client_page
 from quorumlog.deploy_check import command as check_deploy
 from quorumlog.outbox import command as outbox
 from quorumlog.tables import command as tables
-from quorumlog_cli.commands.cluster import subcommands as cluster
+from quorumlog_cli.commands import cluster
 from quorumlog_cli.console.arguments import GLOBAL_OPTIONS_TITLE
 from quorumlog_cli.main import build_parser
 from quorumlog_server.settings import flags as serve

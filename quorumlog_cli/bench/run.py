@@ -66,8 +66,7 @@ def first_on_disk(directories: Sequence[Path]) -> Path:
 async def _run(settings: Settings, parent: Path, chart_file: Path | None, output: Output) -> Exit:
     def show(*lines: str) -> None:
         if not output.is_json:
-            for line in lines:
-                output.line(line)
+            output.text_lines(lines)
             output.flush()
 
     _cancel_on_signals()

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 from quorumlog._text.words import plain, split_list, split_pair
 from quorumlog_cli.commands.members import find_member
 from quorumlog_cli.console.ack_options import replicas
-from quorumlog_cli.console.arguments import add_command, count, duration_s, word
+from quorumlog_cli.console.arguments import add_command, add_group, count, duration_s, word
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import run, with_client
 
 if TYPE_CHECKING:
-    from kvstore.client import AckMember, AckSettings, AckStatus, Client, ClientError, LeaderAck
+    from kvstore.client import AckMember, AckSettings, AckStatus, Client, ClientError
 
 _ACK_HELP = """\
 Semi-sync replication: make writes wait for more acknowledgements than Raft needs.
@@ -105,14 +105,13 @@ Exit status 0: committed. 5: anything else.
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register ack and its commands."""
-    ack = subparsers.add_parser(
+    commands = add_group(
+        subparsers,
         "ack",
-        help="semi-sync replication: require more acknowledgements than a majority",
-        description=_ACK_HELP,
-        epilog=_SET_EXAMPLES,
+        "semi-sync replication: require more acknowledgements than a majority",
+        _ACK_HELP,
+        _SET_EXAMPLES,
     )
-    commands = ack.add_subparsers(title="commands", dest="ack_command", metavar="COMMAND", required=True)
 
     add_command(commands, "ack show", run_show, "print the policy and its state", _SHOW_HELP, _COUNTERS_HELP)
     setting = add_command(commands, "ack set", run_set, "change the policy", _SET_HELP, _SET_EXAMPLES)
@@ -209,18 +208,16 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
 def run_set(args: argparse.Namespace) -> Exit:
     settings = _settings_of(args)
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         now, state = await client.ack_set(settings)
         is_met = await _is_met(client, now) if now.is_on else None
         if output.is_json:
             output.json({**_settings_json(now), "state": state, "met": is_met})
         elif output.is_terminal:  # scripts may parse the single line below
-            for sentence in explain_policy(now, state, is_met):
-                output.line(sentence)
+            output.text_lines(explain_policy(now, state, is_met))
         else:
             met = {None: "", True: "; met now", False: "; not met now"}[is_met]
             output.line(f"{_policy_text(now)}; {state}{met}" if now.is_on else _policy_text(now))
-        return Exit.OK
 
     return run(args, action, is_write=True)
 
@@ -281,18 +278,17 @@ def _milliseconds(seconds: float | None) -> int | None:
 
 
 def run_labels(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         member_id = await find_member(client, args.member)
         if is_change:
             await client.ack_set_labels(member_id, given)
             labels = given
         else:
             labels = await _labels_of(client, member_id)
-        if output.is_json:
-            output.json({"ID": member_id, "labels": dict(labels)})
-        else:
-            output.line(f"member {member_id:x} has the labels {_labels_text(labels) or 'none'}")
-        return Exit.OK
+        output.result(
+            f"member {member_id:x} has the labels {_labels_text(labels) or 'none'}",
+            json={"ID": member_id, "labels": dict(labels)},
+        )
 
     given = tuple(label for argument in args.labels for label in argument)
     if args.none and given:
@@ -314,46 +310,35 @@ async def _labels_of(client: Client, member_id: int) -> tuple[tuple[str, str], .
     raise UsageError(f"no member has the id {member_id:x}")
 
 
-def run_confirm(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        fate = await client.confirm_write(_leader_ack(args))
-        if output.is_json:
-            output.json({"term": args.term, "index": args.index, "fate": fate})
-        else:
-            output.line(fate)
-        return Exit.OK if fate == "committed" else Exit.NEGATIVE
-
-    return run(args, action, is_write=False)
-
-
-def _leader_ack(args: argparse.Namespace) -> LeaderAck:
+@with_client(is_write=False)
+async def run_confirm(args: argparse.Namespace, client: Client, output: Output) -> Exit:
     from kvstore.client import LeaderAck
 
-    return LeaderAck(args.term, args.index)
+    fate = await client.confirm_write(LeaderAck(args.term, args.index))
+    output.result(fate, json={"term": args.term, "index": args.index, "fate": fate})
+    return Exit.OK if fate == "committed" else Exit.NEGATIVE
 
 
-def run_show(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        heard, silent = await _ask_all(client)
-        if not heard:
-            raise silent[0]
-        best = _best(heard)
-        if output.is_json:
-            output.json({**_status_json(best), "counters": {e: dict(a.counters) for e, a in heard.items()}})
-        else:
-            _print_status(output, best)
-            _print_counters(output, heard)
-        if silent:
-            count_all = len(silent) + len(heard)
-            complain("quorumlog ack show", f"{len(silent)} of {count_all} endpoints did not answer")
-            return Exit.UNAVAILABLE
-        leaderless = await _leaderless(client)
-        if leaderless:
-            complain("quorumlog ack show", f"no leader is known to {', '.join(leaderless)}")
-            return Exit.UNAVAILABLE
-        return Exit.OK
-
-    return run(args, action, is_write=False, default_output="table")
+@with_client(is_write=False, default_output="table")
+async def run_show(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    heard, silent = await _ask_all(client)
+    if not heard:
+        raise silent[0]
+    best = _best(heard)
+    if output.is_json:
+        output.json({**_status_json(best), "counters": {e: dict(a.counters) for e, a in heard.items()}})
+    else:
+        _print_status(output, best)
+        _print_counters(output, heard)
+    if silent:
+        count_all = len(silent) + len(heard)
+        complain("quorumlog ack show", f"{len(silent)} of {count_all} endpoints did not answer")
+        return Exit.UNAVAILABLE
+    leaderless = await _leaderless(client)
+    if leaderless:
+        complain("quorumlog ack show", f"no leader is known to {', '.join(leaderless)}")
+        return Exit.UNAVAILABLE
+    return Exit.OK
 
 
 async def _ask_all(
@@ -397,8 +382,7 @@ def _is_met_now(status: AckStatus) -> bool | None:
 
 def _print_policy(output: Output, status: AckStatus) -> None:
     if output.is_terminal and output.is_table:  # scripts may parse the lines below
-        for sentence in explain_policy(status.settings, status.state, _is_met_now(status)):
-            output.line(sentence)
+        output.text_lines(explain_policy(status.settings, status.state, _is_met_now(status)))
         return
     output.line(f"policy: {_policy_text(status.settings)}")
     if status.settings.is_on:
@@ -416,11 +400,7 @@ def _print_status(output: Output, status: AckStatus) -> None:
         output.line(f"after a recovery: {status.recovery.report}")
     header = ("ID", "NAME", "ROLE", "LABELS", "HEARD", "PERSISTED", "APPLIED", "LAG", "LAG BYTES", "LAST ACK")
     rows = [_member_cells(member, tells_applied=status.tells_applied) for member in status.members]
-    if output.is_table:
-        output.table(header, rows)
-    else:
-        for row in rows:
-            output.line(", ".join(row))
+    output.rows(header, rows)
 
 
 def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
@@ -448,11 +428,7 @@ def _print_counters(output: Output, answers: Mapping[str, AckStatus]) -> None:
         return
     output.line("")
     rows = [(name, *(str(a.counters.get(name, 0)) for a in answers.values())) for name in names]
-    if output.is_table:
-        output.table(("COUNTER", *answers), rows)
-    else:
-        for row in rows:
-            output.line(", ".join(row))
+    output.rows(("COUNTER", *answers), rows)
 
 
 def _by_numbers(name: str) -> list[tuple[str, int]]:

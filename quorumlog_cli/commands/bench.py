@@ -62,7 +62,6 @@ exit status: 0 if all requests succeeded; 1 if some failed, or the cluster did; 
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register bench."""
     summary = "measure throughput and latency on a temporary cluster"
     parser = add_command(subparsers, "bench", run_bench, summary, _HELP, _EXAMPLES, asks_endpoints=False)
     parser.add_argument(

@@ -62,7 +62,6 @@ _STATUSES: Final = {"correct": Exit.OK, "wrong": Exit.REFUSED, "not decided": Ex
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register check-history."""
     parser = add_command(
         subparsers,
         "check-history",
@@ -115,7 +114,7 @@ def run_check(args: argparse.Namespace) -> Exit:
     def show(output: Output) -> None:
         _print(output, report, has_picture=args.html is not None)
 
-    printed = print_locally(args, show, default_output="simple")
+    printed = print_locally(args, show)
     if printed != Exit.OK:
         return printed
     return _STATUSES[report.status] if drawn == Exit.OK else drawn
@@ -224,7 +223,7 @@ def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
 def _ask_members(args: argparse.Namespace, evidence: Evidence, progress: Progress) -> Exit:
     """Add the keys and the hash of each endpoint to `evidence`, all at one revision."""
 
-    async def action(client: Client, _: Output) -> Exit:
+    async def action(client: Client, _: Output) -> None:
         newest = await client.range(b"\0", count_only=True)
         revision = newest.header.revision
         states: list[State] = []
@@ -235,7 +234,6 @@ def _ask_members(args: argparse.Namespace, evidence: Evidence, progress: Progres
             hashes.append(await _hash_of(client, endpoint, revision))
         evidence.states = [*evidence.states, *states]
         evidence.hashes = hashes
-        return Exit.OK
 
     asked = run(args, action, is_write=False)
     # 1 would mean the verdict "wrong". A member refuses if it lags or has compacted: nothing was checked.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from quorumlog_cli.console.arguments import add_command, count
 from quorumlog_cli.console.exits import Exit, complain, login_hint
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -40,7 +40,6 @@ _COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register compact and defrag."""
     parser = add_command(
         subparsers, "compact", run_compact, "drop old history to free space", _HELP, _EXAMPLES
     )
@@ -60,45 +59,37 @@ def add_arguments(subparsers: Any) -> None:
     )
 
 
-def run_compact(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import RequestRefused
+@with_client(is_write=True)
+async def run_compact(args: argparse.Namespace, client: Client, output: Output) -> None:
+    from kvstore.client import RequestRefused
 
-        revision = args.revision
-        if revision is None:
-            revision = (await client.range(b"\0", keys_only=True)).header.revision
+    revision = args.revision
+    if revision is None:
+        revision = (await client.range(b"\0", keys_only=True)).header.revision
+    try:
+        await client.compact(revision, physical=args.physical)
+    except RequestRefused as error:
+        if args.revision is not None or error.message != _COMPACTED:
+            raise  # otherwise nothing was written since the last compaction: there is nothing to drop
+    output.result(f"compacted revision {revision}", json={"revision": revision})
+
+
+@with_client(is_write=False)
+async def run_defrag(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    from kvstore.client import ClientError
+
+    failed = []
+    for endpoint in client.endpoints:  # one after the other: an etcd member blocks meanwhile
         try:
-            await client.compact(revision, physical=args.physical)
-        except RequestRefused as error:
-            if args.revision is not None or error.message != _COMPACTED:
-                raise  # otherwise nothing was written since the last compaction: there is nothing to drop
-        if output.is_json:
-            output.json({"revision": revision})
+            await client.defragment(endpoint)
+        except ClientError as error:
+            failed.append(error)
+            complain("quorumlog defrag", f"{endpoint}: {error.message}{login_hint(error)}")
         else:
-            output.line(f"compacted revision {revision}")
+            if not output.is_json:
+                output.line(f"defragmented {endpoint}")
+    if output.is_json:
+        output.json({"defragmented": len(client.endpoints) - len(failed), "failed": len(failed)})
+    if not failed:
         return Exit.OK
-
-    return run(args, action, is_write=True)
-
-
-def run_defrag(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import ClientError
-
-        failed = []
-        for endpoint in client.endpoints:  # one after the other: an etcd member blocks meanwhile
-            try:
-                await client.defragment(endpoint)
-            except ClientError as error:
-                failed.append(error)
-                complain("quorumlog defrag", f"{endpoint}: {error.message}{login_hint(error)}")
-            else:
-                if not output.is_json:
-                    output.line(f"defragmented {endpoint}")
-        if output.is_json:
-            output.json({"defragmented": len(client.endpoints) - len(failed), "failed": len(failed)})
-        if not failed:
-            return Exit.OK
-        return Exit.UNAVAILABLE if all(error.retryable for error in failed) else Exit.REFUSED
-
-    return run(args, action, is_write=False)
+    return Exit.UNAVAILABLE if all(error.retryable for error in failed) else Exit.REFUSED

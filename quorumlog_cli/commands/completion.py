@@ -43,9 +43,7 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_completion(args: argparse.Namespace) -> Exit:
-    return print_locally(
-        args, lambda output: output.write(script(args.shell).encode()), default_output="simple"
-    )
+    return print_locally(args, lambda output: output.write(script(args.shell).encode()))
 
 
 def script(shell: str) -> str:

@@ -53,7 +53,6 @@ _UPDATE_OTHER_HOSTS: Final = (
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register configure."""
     summary = "write certificates and settings for the hosts of a cluster"
     parser = add_command(
         subparsers, "configure", run_configure, summary, _HELP, _EXAMPLES, asks_endpoints=False

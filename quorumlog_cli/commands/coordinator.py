@@ -48,7 +48,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register the command."""
     parser = subparsers.add_parser(
         "coordinator",
         help="run a coordinator of transactions on an existing etcd",

@@ -37,7 +37,6 @@ _BREAKABLE: Final = ("coordinator", "order", "stock", "payment")
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register demo."""
     parser = subparsers.add_parser(
         "demo",
         help="show what clients see during a failure",

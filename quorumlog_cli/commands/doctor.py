@@ -13,7 +13,7 @@ from quorumlog_cli.commands.wal import inspect
 from quorumlog_cli.console.arguments import add_command, tls_files
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import print_locally, run
+from quorumlog_cli.console.runner import print_locally, with_client
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -76,33 +76,31 @@ def _directory(args: argparse.Namespace) -> Exit:
     return printed if printed != Exit.OK else _status(found)
 
 
-def _cluster(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        from quorumlog_cli.cluster.discovery import other_local_nodes
-        from quorumlog_cli.doctor.cluster import diagnose
-        from quorumlog_cli.doctor.examination import examine
-        from quorumlog_cli.doctor.tolerance import find_tolerance
+@with_client(is_write=False, default_output="table")
+async def _cluster(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    from quorumlog_cli.cluster.discovery import other_local_nodes
+    from quorumlog_cli.doctor.cluster import diagnose
+    from quorumlog_cli.doctor.examination import examine
+    from quorumlog_cli.doctor.tolerance import find_tolerance
 
-        tls = tls_context(args)
-        facts = await examine(client, args.timeout, tls)
-        asked = [seen.endpoint for seen in facts.seen]
-        if not facts.members and (others := other_local_nodes(asked)):
-            async with client.elsewhere([*others, *asked]) as wider:
-                facts = await examine(wider, args.timeout, tls)
-        found, tolerance = diagnose(facts), find_tolerance(facts)
-        status = _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
-        if args.tolerance:
-            _show_with_tolerance(output, found, tolerance)
-            return status
-        _show(output, found, _WELL)
-        output.flush()
-        # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
-        if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
-            for remark in _remarks(tolerance):
-                complain("quorumlog doctor", remark)
+    tls = tls_context(args)
+    facts = await examine(client, args.timeout, tls)
+    asked = [seen.endpoint for seen in facts.seen]
+    if not facts.members and (others := other_local_nodes(asked)):
+        async with client.elsewhere([*others, *asked]) as wider:
+            facts = await examine(wider, args.timeout, tls)
+    found, tolerance = diagnose(facts), find_tolerance(facts)
+    status = _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
+    if args.tolerance:
+        _show_with_tolerance(output, found, tolerance)
         return status
-
-    return run(args, action, is_write=False, default_output="table")
+    _show(output, found, _WELL)
+    output.flush()
+    # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
+    if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
+        for remark in _remarks(tolerance):
+            complain("quorumlog doctor", remark)
+    return status
 
 
 def tls_context(args: argparse.Namespace) -> ssl.SSLContext | None:
@@ -145,8 +143,7 @@ def _show_with_tolerance(output: Output, found: Sequence[Finding], tolerance: To
         output.json({"findings": _as_json(found), "tolerance": asdict(tolerance) if tolerance else None})
         return
     _show(output, found, _WELL)
-    for remark in _remarks(tolerance):
-        output.line(remark)
+    output.text_lines(_remarks(tolerance))
 
 
 def _show(output: Output, found: Sequence[Finding], otherwise: str) -> None:

@@ -36,7 +36,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register export."""
     parser = add_command(subparsers, "export", run_export, "print keys as an editable file", _HELP, _EXAMPLES)
     parser.add_argument(
         "key", metavar="KEY", nargs="?", help="the key, or the beginning of a range (default: all keys)"
@@ -59,7 +58,7 @@ def run_export(args: argparse.Namespace) -> Exit:
         args.key, args.prefix = "", args.prefix or not args.from_key
     key, range_end = bounds(args, is_hex=args.hex)
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         found = await client.range(key, range_end, revision=args.rev, count_only=True)
         revision = args.rev or found.header.revision
         scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
@@ -88,6 +87,5 @@ def run_export(args: argparse.Namespace) -> Exit:
         elif not exported:
             hint = "" if range_end else "; --prefix selects all keys that begin with KEY"
             complain(_COMMAND, f"note: no key was found{hint}")
-        return Exit.OK
 
     return run(args, action, is_write=False, response_bytes_max=RESPONSE_BYTES_MAX)

@@ -6,10 +6,10 @@ The commands talk to the member through the socket in its data directory.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-from quorumlog_cli.console.arguments import add_command, word
+from quorumlog_cli.console.arguments import add_command, add_group, argument_type, word
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
@@ -55,14 +55,9 @@ _ALL: Final = "all"
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register fault and its commands."""
-    fault = subparsers.add_parser(
-        "fault",
-        help="inject network faults between members, for tests",
-        description=_HELP,
-        epilog=_EPILOG,
+    commands = add_group(
+        subparsers, "fault", "inject network faults between members, for tests", _HELP, _EPILOG
     )
-    commands = fault.add_subparsers(title="commands", dest="fault_command", metavar="COMMAND", required=True)
 
     def add(name: str, text: str, run: Any) -> argparse.ArgumentParser:
         parser = add_command(commands, f"fault {name}", run, text, _HELP, _EPILOG, asks_endpoints=False)
@@ -81,14 +76,14 @@ def add_arguments(subparsers: Any) -> None:
     slow.add_argument(
         "delay_ms",
         metavar="MILLISECONDS",
-        type=_argument(delay_ms),
+        type=argument_type(delay_ms),
         help=f"0 to {DELAY_MS_MAX}, e.g. 100 or 100ms; 0 removes the delay",
     )
     flaky = add("flaky", "drop a random percentage of the messages", run_flaky)
     flaky.add_argument(
         "loss_percent",
         metavar="PERCENT",
-        type=_argument(loss_percent),
+        type=argument_type(loss_percent),
         help=f"0 to {LOSS_PERCENT_MAX}, e.g. 5, 2.5 or 5%%; 0 removes the loss",
     )
     for parser, peers in ((cut, "+"), (slow, "*"), (flaky, "*")):
@@ -177,21 +172,6 @@ def _print(output: Output, answer: Mapping[str, Any]) -> None:
     ]
     if not rows:
         output.line("no faults")
-    elif output.is_table:
-        output.table(("PEER", "DIRECTION", "CUT", "DELAY", "LOSS", "WAITING"), rows)
     else:
-        for row in rows:
-            output.line(", ".join(row))
+        output.rows(("PEER", "DIRECTION", "CUT", "DELAY", "LOSS", "WAITING"), rows)
     output.line(f"since the start: {describe_counters(answer['counters'])}")
-
-
-def _argument(parse: Callable[[str], float]) -> Callable[[str], float]:
-    """Return `parse` as an argument type: argparse would hide the text of its ValueError."""
-
-    def parsed(text: str) -> float:
-        try:
-            return parse(text)
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(str(error)) from None
-
-    return parsed

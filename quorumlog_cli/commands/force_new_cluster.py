@@ -87,10 +87,9 @@ def run_force(args: argparse.Namespace) -> Exit:
         if output.is_json:
             output.json(fields)
             return
-        for line in lines:
-            output.line(line)
+        output.text_lines(lines)
 
-    return print_locally(args, show, default_output="simple")
+    return print_locally(args, show)
 
 
 def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:

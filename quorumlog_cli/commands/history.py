@@ -38,7 +38,6 @@ _ROWS_MAX: Final = 10_000
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register history."""
     parser = add_command(subparsers, "history", run_history, "list the versions of keys", _HELP, _EXAMPLES)
     define_range(parser)
     add_include_reserved_option(parser)
@@ -48,7 +47,7 @@ def add_arguments(subparsers: Any) -> None:
 def run_history(args: argparse.Namespace) -> Exit:
     key, range_end = bounds(args, is_hex=args.hex)
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         rows: list[tuple[str, ...]] = []
         is_empty = True
         events = client.history(key, range_end, include_reserved=args.include_reserved)
@@ -75,7 +74,6 @@ def run_history(args: argparse.Namespace) -> Exit:
         if is_empty:
             hint = "" if range_end else "; --prefix selects all keys that begin with KEY"
             complain("quorumlog history", f"no changes were found{hint}")
-        return Exit.OK
 
     return run(args, action, is_write=False, default_output="table")
 

@@ -15,7 +15,7 @@ from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.arguments import add_command, input_name, opened_input, tls_files
 from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
 from quorumlog_cli.console.login import user_name
-from quorumlog_cli.console.output import Output
+from quorumlog_cli.console.output import Output, number_of_keys
 from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import run
 
@@ -52,7 +52,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register import."""
     parser = add_command(subparsers, "import", run_import, "write the keys of a file", _HELP, _EXAMPLES)
     parser.add_argument("file", metavar="FILE", nargs="?", help="the file (default, or -: standard input)")
     parser.add_argument(
@@ -137,7 +136,7 @@ async def _write(importer: Importer) -> tuple[str, dict[str, Any]]:
     with Progress() as progress:
         await importer.write(partial(progress.bar, "importing"))
     first, last = importer.first_revision, importer.last_revision
-    text = f"imported {_keys(importer.written)}"
+    text = f"imported {number_of_keys(importer.written)}"
     if not first:
         return text, {}
     revisions = f"revision {first}" if first == last else f"revisions {first} to {last}"
@@ -162,7 +161,7 @@ async def _preview(importer: Importer, output: Output) -> tuple[str, dict[str, A
     with Progress() as progress:
         await importer.preview(on_change, on_progress)
     new, existing = importer.written - importer.existing, importer.existing
-    text = f"would import {_keys(importer.written)}: {new} new, {existing} existing"
+    text = f"would import {number_of_keys(importer.written)}: {new} new, {existing} existing"
     return text, {"new": new, "existing": existing, **changes}
 
 
@@ -172,13 +171,14 @@ def _print_notes(importer: Importer, reserved: int) -> None:
     if importer.without_lease:
         complain(
             _COMMAND,
-            f"note: skipped {_keys(importer.without_lease)} whose lease has ended or belongs to another "
-            "cluster; with --drop-leases, such keys are imported and never expire",
+            f"note: skipped {number_of_keys(importer.without_lease)} whose lease has ended or belongs to "
+            "another cluster; with --drop-leases, such keys are imported and never expire",
         )
     if reserved:
         complain(
             _COMMAND,
-            f"note: skipped {_keys(reserved)} below {RESERVED_PREFIX.decode()}, the coordinator's records",
+            f"note: skipped {number_of_keys(reserved)} below {RESERVED_PREFIX.decode()}, "
+            "the coordinator's records",
         )
     if importer.unmet is not None:
         complain(_COMMAND, describe_unmet(importer.unmet))
@@ -200,8 +200,5 @@ def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, 
 
 
 def _how_far(importer: Importer, spool: Spool) -> str:
-    return f"imported only {importer.written} of {_keys(spool.count)}; it is safe to import the file again"
-
-
-def _keys(count: int) -> str:
-    return f"{count} key{'' if count == 1 else 's'}"
+    total = number_of_keys(spool.count)
+    return f"imported only {importer.written} of {total}; it is safe to import the file again"

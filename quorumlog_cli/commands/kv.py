@@ -77,7 +77,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register put, get and del."""
     put = add_command(subparsers, "put", run_put, "set a key", _PUT_HELP, _PUT_EXAMPLES)
     define_put(put)
     put.add_argument("--from-file", metavar="FILE", help="read the value from FILE")
@@ -282,7 +281,7 @@ def run_put(args: argparse.Namespace) -> Exit:
     if args.ack is not None:
         return _put_leader_acked(args, operation)
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         write = client.put(
             operation.key,
             operation.value,
@@ -300,7 +299,6 @@ def run_put(args: argparse.Namespace) -> Exit:
         else:
             out.print_result(output, operation, result)
             print_ack(args, output, result.ack)
-        return Exit.OK
 
     return run(args, action, is_write=True)
 
@@ -312,13 +310,12 @@ def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
     if args.ack_replicas is not None or args.ack_stage or args.ack_timeout:
         raise UsageError("--ack leader asks for less than a majority; the other --ack options ask for more")
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         write = await client.put_leader_acked(operation.key, operation.value)
-        if output.is_json:
-            output.json({"ack": {"level": "leader", "term": write.term, "index": write.index}})
-        else:
-            output.line(f"OK by the leader alone: term {write.term}, index {write.index}")
-        return Exit.OK
+        output.result(
+            f"OK by the leader alone: term {write.term}, index {write.index}",
+            json={"ack": {"level": "leader", "term": write.term, "index": write.index}},
+        )
 
     return run(args, action, is_write=True)
 
@@ -345,9 +342,7 @@ def run_get(args: argparse.Namespace) -> Exit:
     key, range_end = bounds(args, is_hex=args.hex)
     quick = quick_get(args, key, range_end)
     if quick is not None:
-        printed = print_locally(
-            args, lambda output: _print_page(args, output, quick), default_output="simple"
-        )
+        printed = print_locally(args, lambda output: _print_page(args, output, quick))
         return printed if printed != Exit.OK else _found(args, quick.count)
     operation = get_operation(args, is_hex=args.hex, serializable=args.consistency == "s")
 
@@ -429,7 +424,7 @@ def run_delete(args: argparse.Namespace) -> Exit:
     operation = delete_operation(args, is_hex=args.hex)
     wish = ack_wish(args)
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         from kvstore.client import AppliedWithFault
 
         if args.dry_run:
@@ -453,6 +448,5 @@ def run_delete(args: argparse.Namespace) -> Exit:
             output.flush()
         finally:  # last, where it is seen, and even if the output fails
             report_delete(args, operation, result)
-        return Exit.OK
 
     return run(args, action, is_write=not args.dry_run)

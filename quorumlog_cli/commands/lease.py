@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.console.arguments import add_command, lease_id, whole_seconds
+from quorumlog_cli.console.arguments import add_command, add_group, lease_id, whole_seconds
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -27,11 +27,7 @@ example:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register lease with its commands."""
-    lease = subparsers.add_parser(
-        "lease", help="manage leases, which make keys expire", description=_HELP, epilog=_EXAMPLES
-    )
-    commands = lease.add_subparsers(title="commands", dest="lease_command", metavar="COMMAND", required=True)
+    commands = add_group(subparsers, "lease", "manage leases, which make keys expire", _HELP, _EXAMPLES)
 
     grant = add_command(commands, "lease grant", run_grant, "grant a lease, and print its id")
     grant.add_argument(
@@ -49,76 +45,53 @@ def add_arguments(subparsers: Any) -> None:
     add_command(commands, "lease list", run_list, "list all leases")
 
 
-def run_grant(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        granted = await client.lease_grant(args.ttl_s)
-        if output.is_json:
-            output.json({"id": f"{granted:x}"})
-        else:
-            output.line(f"{granted:x}")
-        return Exit.OK
-
-    return run(args, action, is_write=True)
+@with_client(is_write=True)
+async def run_grant(args: argparse.Namespace, client: Client, output: Output) -> None:
+    granted = await client.lease_grant(args.ttl_s)
+    output.result(f"{granted:x}", json={"id": f"{granted:x}"})
 
 
-def run_keep_alive(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        import asyncio
+@with_client(is_write=False)
+async def run_keep_alive(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    import asyncio
 
-        while (ttl_s := await client.lease_keep_alive(args.lease)) > 0:
-            if output.is_json:
-                output.json({"id": f"{args.lease:x}", "ttl_s": ttl_s})
-            else:
-                output.line(f"renewed for {ttl_s} s")
-            output.flush()
-            if args.once:
-                return Exit.OK
-            await asyncio.sleep(ttl_s / 3)
-        return _ended(args)
-
-    return run(args, action, is_write=False)
-
-
-def run_status(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        found = await client.lease_status(args.lease, keys=True)
-        if found is None:
-            return _ended(args)
-        if output.is_json:
-            keys = list(found.keys)
-            output.json({"id": f"{found.id:x}", "ttl_s": found.ttl_s, "left_s": found.left_s, "keys": keys})
+    while (ttl_s := await client.lease_keep_alive(args.lease)) > 0:
+        output.result(f"renewed for {ttl_s} s", json={"id": f"{args.lease:x}", "ttl_s": ttl_s})
+        output.flush()
+        if args.once:
             return Exit.OK
-        output.line(f"{found.left_s} of {found.ttl_s} s left, {len(found.keys)} keys")
-        for key in found.keys:
-            output.line(output.text(key))
+        await asyncio.sleep(ttl_s / 3)
+    return _ended(args)
+
+
+@with_client(is_write=False)
+async def run_status(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    found = await client.lease_status(args.lease, keys=True)
+    if found is None:
+        return _ended(args)
+    if output.is_json:
+        keys = list(found.keys)
+        output.json({"id": f"{found.id:x}", "ttl_s": found.ttl_s, "left_s": found.left_s, "keys": keys})
         return Exit.OK
-
-    return run(args, action, is_write=False)
-
-
-def run_revoke(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        await client.lease_revoke(args.lease)
-        if output.is_json:
-            output.json({"revoked": f"{args.lease:x}"})
-        else:
-            output.line(f"revoked {args.lease:x}")
-        return Exit.OK
-
-    return run(args, action, is_write=True)
+    output.line(f"{found.left_s} of {found.ttl_s} s left, {len(found.keys)} keys")
+    for key in found.keys:
+        output.line(output.text(key))
+    return Exit.OK
 
 
-def run_list(args: argparse.Namespace) -> Exit:
-    return run(args, _list, is_write=False)
+@with_client(is_write=True)
+async def run_revoke(args: argparse.Namespace, client: Client, output: Output) -> None:
+    await client.lease_revoke(args.lease)
+    output.result(f"revoked {args.lease:x}", json={"revoked": f"{args.lease:x}"})
 
 
-async def _list(client: Client, output: Output) -> Exit:
+@with_client(is_write=False)
+async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
     leases = [f"{found:x}" for found in await client.lease_list()]
     if output.is_json:
         output.json({"leases": leases})
-    for found in () if output.is_json else leases:
-        output.line(found)
-    return Exit.OK
+    else:
+        output.text_lines(leases)
 
 
 def _ended(args: argparse.Namespace) -> Exit:

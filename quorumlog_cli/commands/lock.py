@@ -66,7 +66,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register lock and elect."""
 
     def command(name: str, run: Any, text: str, description: str, examples: str) -> CommandParser:
         parser = add_command(subparsers, name, run, text, description, examples)
@@ -120,11 +119,10 @@ def run_elect(args: argparse.Namespace) -> Exit:
     if args.wait is not None:
         raise UsageError("--listen and --wait exclude each other")
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         async with aclosing(client.watch_leader(os.fsencode(args.name))) as leaders:
             async for leader in leaders:
                 _print(output, leader.key, leader.value, leader.create_revision)
-        return Exit.OK
 
     return run(args, action, is_write=False)
 

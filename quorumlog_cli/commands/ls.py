@@ -32,7 +32,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register ls."""
     parser = add_command(subparsers, "ls", run_ls, "list one level of keys", _HELP, _EXAMPLES)
     parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="what the keys begin with")
     parser.add_argument("--separator", metavar="TEXT", help="what ends a level (default: /)")
@@ -46,7 +45,7 @@ def run_ls(args: argparse.Namespace) -> Exit:
     if not separator:
         raise UsageError("--separator must not be empty")
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         scan = KeyScan(
             client,
             *prefix_range(prefix),
@@ -59,10 +58,6 @@ def run_ls(args: argparse.Namespace) -> Exit:
             shown = prefix + name + found
             if found:
                 scan.skip(shown)
-            if output.is_json:
-                output.json({"prefix" if found else "key": shown})
-            else:
-                output.line(output.text(shown))
-        return Exit.OK
+            output.result(output.text(shown), json={"prefix" if found else "key": shown})
 
     return run(args, action, is_write=False)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog._text.words import split_list
 from quorumlog_cli.console import output as out
-from quorumlog_cli.console.arguments import add_command, word
+from quorumlog_cli.console.arguments import add_command, add_group, word
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import run, with_client
 from quorumlog_server.environment import stray_part
 
 if TYPE_CHECKING:
@@ -97,16 +97,10 @@ _MEMBER_ARGUMENT_HELP = "name of the member, or its id in hexadecimal"
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register members, member with its commands, and move-leader."""
     members = add_command(subparsers, "members", run_list, "list the members", _LIST_HELP, _LIST_EXAMPLES)
     _add_list_options(members)
 
-    member = subparsers.add_parser(
-        "member", help="add, remove, replace members", description=_MEMBER_HELP, epilog=_MEMBER_EXAMPLES
-    )
-    commands = member.add_subparsers(
-        title="commands", dest="member_command", metavar="COMMAND", required=True
-    )
+    commands = add_group(subparsers, "member", "add, remove, replace members", _MEMBER_HELP, _MEMBER_EXAMPLES)
 
     _add_list_options(add_command(commands, "member list", run_list, "list the members", _LIST_HELP))
 
@@ -169,107 +163,83 @@ def _urls(text: str) -> tuple[str, ...]:
     return urls
 
 
-def run_list(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        result = await client.member_list(linearizable=args.consistency == "l")
-        if output.is_json:
-            output.json(out.members_json(result))
-            return Exit.OK
-        rows = [
-            (
-                f"{member.member_id:x}",
-                "started" if member.name else "unstarted",
-                member.name,
-                " ".join(member.peer_urls),
-                " ".join(member.client_urls),
-                "learner" if member.is_learner else "voter",
-            )
-            for member in result.members
-        ]
-        if output.is_table:
-            output.table(("ID", "STATE", "NAME", "PEER URLS", "CLIENT URLS", "KIND"), rows)
-        else:
-            for row in rows:
-                output.line(", ".join(row))
-        return Exit.OK
-
-    return run(args, action, is_write=False, default_output="table")
+@with_client(is_write=False, default_output="table")
+async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
+    result = await client.member_list(linearizable=args.consistency == "l")
+    if output.is_json:
+        output.json(out.members_json(result))
+        return
+    rows = [
+        (
+            f"{member.member_id:x}",
+            "started" if member.name else "unstarted",
+            member.name,
+            " ".join(member.peer_urls),
+            " ".join(member.client_urls),
+            "learner" if member.is_learner else "voter",
+        )
+        for member in result.members
+    ]
+    output.rows(("ID", "STATE", "NAME", "PEER URLS", "CLIENT URLS", "KIND"), rows)
 
 
 def run_add(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         result = await client.member_add(args.peer_urls, is_learner=args.learner, name=args.name)
         kind = "learner" if result.member.is_learner else "voter"
         _print_added(output, args.name, result, f"added as {kind} to")
-        return Exit.OK
 
     _check_name(args.name)
     return run(args, action, is_write=True)
 
 
 def run_replace(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         old_id = await find_member(client, args.member)
         result = await client.member_replace(old_id, args.peer_urls, name=args.name)
         _print_added(output, args.name, result, f"takes the place of {old_id:x} in")
-        return Exit.OK
 
     _check_name(args.name)
     return run(args, action, is_write=True)
 
 
-def run_remove(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import RequestRefused
+@with_client(is_write=True)
+async def run_remove(args: argparse.Namespace, client: Client, output: Output) -> None:
+    from kvstore.client import RequestRefused
 
-        members = (await client.member_list(unstarted_name=args.member)).members
-        is_listed = any(member.name == args.member for member in members)
-        member_id = _found_in(members, args.member) if is_listed else _id_in(args.member)
-        try:
-            result = await client.member_remove(member_id, evicted_name=args.member)
-        except RequestRefused as error:
-            if error.code == "NOT_FOUND" and not member_id:
-                raise _unknown_name(members, args.member) from None
-            raise
-        shown = f"{member_id:x}" if member_id else args.member
-        _print_changed(output, result, f"member {shown} removed from")
-        return Exit.OK
-
-    return run(args, action, is_write=True)
+    members = (await client.member_list(unstarted_name=args.member)).members
+    is_listed = any(member.name == args.member for member in members)
+    member_id = _found_in(members, args.member) if is_listed else _id_in(args.member)
+    try:
+        result = await client.member_remove(member_id, evicted_name=args.member)
+    except RequestRefused as error:
+        if error.code == "NOT_FOUND" and not member_id:
+            raise _unknown_name(members, args.member) from None
+        raise
+    shown = f"{member_id:x}" if member_id else args.member
+    _print_changed(output, result, f"member {shown} removed from")
 
 
-def run_update(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        member_id = await find_member(client, args.member)
-        result = await client.member_update(member_id, args.peer_urls)
-        _print_changed(output, result, f"member {member_id:x} updated in")
-        return Exit.OK
-
-    return run(args, action, is_write=True)
+@with_client(is_write=True)
+async def run_update(args: argparse.Namespace, client: Client, output: Output) -> None:
+    member_id = await find_member(client, args.member)
+    result = await client.member_update(member_id, args.peer_urls)
+    _print_changed(output, result, f"member {member_id:x} updated in")
 
 
-def run_promote(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        member_id = await find_member(client, args.member)
-        result = await client.member_promote(member_id)
-        _print_changed(output, result, f"member {member_id:x} is a voter now in")
-        return Exit.OK
-
-    return run(args, action, is_write=True)
+@with_client(is_write=True)
+async def run_promote(args: argparse.Namespace, client: Client, output: Output) -> None:
+    member_id = await find_member(client, args.member)
+    result = await client.member_promote(member_id)
+    _print_changed(output, result, f"member {member_id:x} is a voter now in")
 
 
-def run_move_leader(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        members = (await client.member_list()).members
-        target = _found_in(members, args.member)
-        old = await _move(client, members, target)
-        if output.is_json:
-            output.json({"from": old, "to": target})
-        else:
-            output.line(f"leadership moved from {old:x} to {target:x}")
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_move_leader(args: argparse.Namespace, client: Client, output: Output) -> None:
+    members = (await client.member_list()).members
+    target = _found_in(members, args.member)
+    old = await _move(client, members, target)
+    output.result(f"leadership moved from {old:x} to {target:x}", json={"from": old, "to": target})
 
 
 async def _move(client: Client, members: Iterable[Member], target: int) -> int:
@@ -364,7 +334,4 @@ def _print_added(output: Output, name: str, result: MemberAddResult, done: str) 
 
 
 def _print_changed(output: Output, result: MemberListResult, done: str) -> None:
-    if output.is_json:
-        output.json(out.members_json(result))
-    else:
-        output.line(f"{done} cluster {result.header.cluster_id:x}")
+    output.result(f"{done} cluster {result.header.cluster_id:x}", json=out.members_json(result))

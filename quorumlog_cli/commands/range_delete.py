@@ -13,6 +13,7 @@ from quorumlog._text.printable import abbreviated
 from quorumlog_cli.console.arguments import ENDPOINTS_VARIABLE, TLS_OPTIONS, tls_files, to_bytes
 from quorumlog_cli.console.exits import complain
 from quorumlog_cli.console.login import wants_login
+from quorumlog_cli.console.output import number_of_keys
 from quorumlog_server.environment import plain_setting
 
 if TYPE_CHECKING:
@@ -48,10 +49,6 @@ def report_uncounted_delete(args: argparse.Namespace, operation: Delete, error: 
             f"{_undo_command(args, error.revision)} --dry-run"
         )
     complain("quorumlog del", f"deleted any keys {_selection(args)}. {advice}")
-
-
-def number_of_keys(count: int) -> str:
-    return "1 key" if count == 1 else f"{count} keys"
 
 
 def _selection(args: argparse.Namespace) -> str:

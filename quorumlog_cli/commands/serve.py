@@ -32,12 +32,6 @@ logger = logging.getLogger("quorumlog.serve")
 EXIT_OK: Final = 0
 EXIT_CONFIG: Final = 2
 
-_LOG_LEVELS: Final = {
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warn": logging.WARNING,
-    "error": logging.ERROR,
-}
 
 _ADD_AGAIN: Final = "add it again"
 """The library gives this advice if a member has lost its data."""
@@ -76,7 +70,6 @@ what --unsafe-allow-leader-ack means:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register the command."""
     parser = subparsers.add_parser(
         "serve",
         help="run a member of a cluster",
@@ -97,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
         for fault in error.faults:
             _complain(fault)
         return EXIT_CONFIG
-    log_to_standard_error(_LOG_LEVELS[config.log_level])
+    log_to_standard_error(logging.getLevelNamesMapping()[config.log_level.upper()])
     for warning in config.warnings:
         logger.warning("%s", warning)
     raise_limit()

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from quorumlog._text.words import split_pair
 from quorumlog_cli.commands.program import Interrupts, check_program
-from quorumlog_cli.console.arguments import add_command, whole_seconds
+from quorumlog_cli.console.arguments import add_command, add_group, argument_type, whole_seconds
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import run, with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client, ServiceInstance
@@ -36,15 +36,8 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register service with its commands."""
-    service = subparsers.add_parser(
-        "service",
-        help="service discovery: register services, and find them",
-        description=_HELP,
-        epilog=_EXAMPLES,
-    )
-    commands = service.add_subparsers(
-        title="commands", dest="service_command", metavar="COMMAND", required=True
+    commands = add_group(
+        subparsers, "service", "service discovery: register services, and find them", _HELP, _EXAMPLES
     )
 
     register = add_command(
@@ -100,39 +93,27 @@ def run_register(args: argparse.Namespace) -> Exit:
     return run(args, action, is_write=False)
 
 
-def run_resolve(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        instances = await client.service_resolve(args.name)
-        _print(output, instances)
-        if not instances:
-            complain(f"quorumlog {args.command}", f"no instance of {args.name} is registered")
-            return Exit.REFUSED
-        return Exit.OK
-
-    return run(args, action, is_write=False)
-
-
-def run_watch(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        async with aclosing(client.service_watch(args.name)) as states:
-            async for instances in states:
-                if output.is_json:
-                    output.json(_json(instances))
-                else:
-                    output.line(" ".join(instance.address for instance in instances))
-                output.flush()
-        return Exit.OK
-
-    return run(args, action, is_write=False)
-
-
-def run_list(args: argparse.Namespace) -> Exit:
-    return run(args, _list, is_write=False, default_output="table")
-
-
-async def _list(client: Client, output: Output) -> Exit:
-    _print(output, await client.service_list())
+@with_client(is_write=False)
+async def run_resolve(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    instances = await client.service_resolve(args.name)
+    _print(output, instances)
+    if not instances:
+        complain(f"quorumlog {args.command}", f"no instance of {args.name} is registered")
+        return Exit.REFUSED
     return Exit.OK
+
+
+@with_client(is_write=False)
+async def run_watch(args: argparse.Namespace, client: Client, output: Output) -> None:
+    async with aclosing(client.service_watch(args.name)) as states:
+        async for instances in states:
+            output.result(" ".join(instance.address for instance in instances), json=_json(instances))
+            output.flush()
+
+
+@with_client(is_write=False, default_output="table")
+async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
+    _print(output, await client.service_list())
 
 
 def _print(output: Output, instances: Sequence[ServiceInstance]) -> None:
@@ -161,11 +142,9 @@ def _label(text: str) -> tuple[str, str]:
     return key, value
 
 
+@argument_type
 def _service_name(text: str) -> str:
     from kvstore.registry import check_name
 
-    try:
-        check_name(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    check_name(text)
     return text

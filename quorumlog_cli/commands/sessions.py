@@ -5,10 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.console.arguments import add_command
-from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.console.arguments import add_command, add_group
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -25,23 +24,13 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register sessions with its commands."""
-    sessions = subparsers.add_parser(
-        "sessions", help="show whether writes are exactly-once", description=_HELP, epilog=_EXAMPLES
-    )
-    commands = sessions.add_subparsers(
-        title="commands", dest="sessions_command", metavar="COMMAND", required=True
-    )
+    commands = add_group(subparsers, "sessions", "show whether writes are exactly-once", _HELP, _EXAMPLES)
     add_command(commands, "sessions status", run_status, "show whether sessions are enabled")
 
 
-def run_status(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        is_enabled = await client.sessions_enabled()
-        if output.is_json:
-            output.json({"enabled": is_enabled})
-        else:
-            output.line("sessions are enabled" if is_enabled else "sessions are not enabled")
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_status(args: argparse.Namespace, client: Client, output: Output) -> None:
+    is_enabled = await client.sessions_enabled()
+    output.result(
+        "sessions are enabled" if is_enabled else "sessions are not enabled", json={"enabled": is_enabled}
+    )

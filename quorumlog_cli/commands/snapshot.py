@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from quorumlog_cli.commands import snapshot_archive
 from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
-from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.arguments import add_command, add_group, count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.output_file import is_same_file
@@ -88,14 +88,8 @@ _MB: Final = 1_000_000
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register snapshot and its commands."""
-    snapshot = subparsers.add_parser(
-        "snapshot",
-        help="save, inspect, restore and export a backup",
-        description="Backups of the whole store.",
-    )
-    commands = snapshot.add_subparsers(
-        title="commands", dest="snapshot_command", metavar="COMMAND", required=True
+    commands = add_group(
+        subparsers, "snapshot", "save, inspect, restore and export a backup", "Backups of the whole store."
     )
 
     save = add_command(commands, "snapshot save", run_save, "save the store to a file", _SAVE_HELP)
@@ -274,10 +268,9 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
             return
         _print_saved(output, path, summary)
         output.line(replayed_text(replayed))
-        for line in _losses_text(losses) if args.salvage else ():
-            output.line(line)
+        output.text_lines(_losses_text(losses) if args.salvage else ())
 
-    return print_locally(args, show, default_output="simple")
+    return print_locally(args, show)
 
 
 def _save_archived(args: argparse.Namespace) -> Exit:
@@ -311,7 +304,7 @@ def _save_archived(args: argparse.Namespace) -> Exit:
         if saved.is_one_of_several:
             output.line(f"it is from archive {saved.archive}, of cluster {header.cluster_id:x}")
 
-    return print_locally(args, show, default_output="simple")
+    return print_locally(args, show)
 
 
 def _salvage_hint(args: argparse.Namespace, error: Exception) -> str:
@@ -466,11 +459,7 @@ def run_status(args: argparse.Namespace) -> Exit:
                 ("ack policy", "not recorded" if summary.ack_policy is None else summary.ack_policy or "off"),
             ]
         rows.append(("format", _format_name(summary)))
-        if output.is_table:
-            output.table(("WHAT", "VALUE"), rows)
-        else:
-            for name, value in rows:
-                output.line(f"{name}: {value}")
+        output.properties(rows)
 
     return print_locally(args, show, default_output="table")
 
@@ -555,7 +544,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
         if not summary.is_from_etcd:
             output.line(backup_recovery(summary).report)
 
-    status = print_locally(args, show, default_output="simple")
+    status = print_locally(args, show)
     if len(config.members) > 1:
         complain(command, _same_members_advice(config))
     _warn(args, summary.warnings)
@@ -655,4 +644,4 @@ def run_export(args: argparse.Namespace) -> Exit:
                 f"{path}: a snapshot for etcd, revision {revision}, {size} bytes, SHA-256 {digest.hex()}"
             )
 
-    return print_locally(args, show, default_output="simple")
+    return print_locally(args, show)

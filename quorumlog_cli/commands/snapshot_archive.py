@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from quorumlog._text import durations
-from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.arguments import add_command, argument_type, count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.progress import Progress
@@ -78,11 +78,9 @@ def add_arguments(commands: Any, save: argparse.ArgumentParser, status: argparse
         follow.add_argument(flag, metavar="DURATION", type=_period_s, default=default, help=text)
 
 
+@argument_type
 def _period_s(text: str) -> float:
-    try:
-        seconds = durations.duration_s(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    seconds = durations.duration_s(text)
     if seconds < 1:
         raise argparse.ArgumentTypeError(f"{text!r} is less than a second")
     return seconds

@@ -12,7 +12,7 @@ from quorumlog_cli.console import output as out
 from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client, ClientError, MemberStatus
@@ -37,7 +37,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register status."""
     status = add_command(
         subparsers, "status", run_status, "show the state of each endpoint", _STATUS_HELP, _STATUS_EXAMPLES
     )
@@ -46,33 +45,31 @@ def add_arguments(subparsers: Any) -> None:
     )
 
 
-def run_status(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        from kvstore.client import ClientError
-        from quorumlog_cli.member_status import ask_endpoints, ask_members
+@with_client(is_write=False, default_output="table")
+async def run_status(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+    from kvstore.client import ClientError
+    from quorumlog_cli.member_status import ask_endpoints, ask_members
 
-        answers = (await ask_members(client))[0] if args.cluster else await ask_endpoints(client)
-        if output.is_json:
-            output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
-        elif output.is_table:
-            _status_table(output, answers)
-            if why := _why_it_leads(answers):
-                output.flush()
-                print(printable(why), file=sys.stderr)
-        else:
-            for endpoint, answer in answers.items():
-                output.line(", ".join(_status_cells(endpoint, answer)))
-        silent = [endpoint for endpoint, answer in answers.items() if isinstance(answer, ClientError)]
-        if silent:
-            complain("quorumlog status", f"{len(silent)} of {len(answers)} endpoints did not answer{_HELP}")
-            return Exit.UNAVAILABLE
-        leaderless = [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
-        if leaderless:
-            complain("quorumlog status", f"no leader is known to {', '.join(leaderless)}{_HELP}")
-            return Exit.UNAVAILABLE
-        return Exit.OK
-
-    return run(args, action, is_write=False, default_output="table")
+    answers = (await ask_members(client))[0] if args.cluster else await ask_endpoints(client)
+    if output.is_json:
+        output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
+    elif output.is_table:
+        _status_table(output, answers)
+        if why := _why_it_leads(answers):
+            output.flush()
+            print(printable(why), file=sys.stderr)
+    else:
+        for endpoint, answer in answers.items():
+            output.line(", ".join(_status_cells(endpoint, answer)))
+    silent = [endpoint for endpoint, answer in answers.items() if isinstance(answer, ClientError)]
+    if silent:
+        complain("quorumlog status", f"{len(silent)} of {len(answers)} endpoints did not answer{_HELP}")
+        return Exit.UNAVAILABLE
+    leaderless = [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
+    if leaderless:
+        complain("quorumlog status", f"no leader is known to {', '.join(leaderless)}{_HELP}")
+        return Exit.UNAVAILABLE
+    return Exit.OK
 
 
 _STATUS_HEADER = (

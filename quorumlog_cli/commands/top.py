@@ -72,7 +72,6 @@ class Reading:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register top."""
     parser = add_command(
         subparsers, "top", run_top, "show the load and latency of each member, live", _HELP, _EXAMPLES
     )
@@ -88,7 +87,7 @@ def add_arguments(subparsers: Any) -> None:
 def run_top(args: argparse.Namespace) -> Exit:
     tls = tls_context(args)
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         import asyncio
 
         async with aclosing(_readings(client, args.interval, args.timeout, tls)) as readings:
@@ -97,15 +96,13 @@ def run_top(args: argparse.Namespace) -> Exit:
                     output.json(asdict(reading))
                     output.flush()
             elif not output.is_terminal:
-                for line in frame(await anext(readings)):
-                    output.line(line)
+                output.text_lines(frame(await anext(readings)))
             else:
                 first = await anext(readings)
                 with whole_screen(output) as show, suppress(asyncio.CancelledError):  # by Ctrl-C
                     show(list(frame(first)))
                     async for reading in readings:
                         show(list(frame(reading)))
-        return Exit.OK
 
     return run(args, action, is_write=False, default_output="table")
 

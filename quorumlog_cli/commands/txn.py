@@ -56,7 +56,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register txn."""
     parser = add_command(
         subparsers,
         "txn",

@@ -7,11 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.key_ranges import RESERVED_PREFIX
-from quorumlog_cli.commands.range_delete import number_of_keys
 from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.arguments import add_command, count, to_bytes
 from quorumlog_cli.console.exits import Exit, UsageError, complain
-from quorumlog_cli.console.output import Output, kv_json
+from quorumlog_cli.console.output import Output, kv_json, number_of_keys
 from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import run
 
@@ -64,7 +63,6 @@ _OUTCOMES: Final = {
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register undo."""
     parser = add_command(subparsers, "undo", run_undo, "reverse a put, delete or txn", _HELP, _EXAMPLES)
     parser.add_argument(
         "revision", metavar="REVISION|KEY", nargs="?", help="the revision of the write; with --to, a key"

@@ -10,7 +10,7 @@ import os
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from quorumlog_cli.console.arguments import add_command, count
+from quorumlog_cli.console.arguments import add_command, add_group, count
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
@@ -56,13 +56,12 @@ _AT_A_START: Final = {
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register wal and its commands."""
-    wal = subparsers.add_parser(
+    commands = add_group(
+        subparsers,
         "wal",
-        help="inspect or verify the write-ahead log of a member",
-        description="Inspect or verify the write-ahead log (WAL) in a member's data directory.",
+        "inspect or verify the write-ahead log of a member",
+        "Inspect or verify the write-ahead log (WAL) in a member's data directory.",
     )
-    commands = wal.add_subparsers(title="commands", dest="wal_command", metavar="COMMAND", required=True)
 
     inspect = add_command(
         commands, "wal inspect", run_inspect, "print what the data directory holds", _INSPECT_HELP, _EPILOG
@@ -110,7 +109,7 @@ def run_inspect(args: argparse.Namespace) -> Exit:
             fields["more_entries"] = is_cut
             output.json(fields)
             return
-        _print_facts(output, found)
+        output.properties(_facts(found))
         _print_segments(output, found)
         _print_beginnings(output, found)
         _print_memberships(output, found)
@@ -135,7 +134,7 @@ def run_verify(args: argparse.Namespace) -> Exit:
         output.line(summary)
         _print_findings(output, found)
 
-    return _status(found, print_locally(args, show, default_output="simple"))
+    return _status(found, print_locally(args, show))
 
 
 def _status(found: Inspection, printed: Exit) -> Exit:
@@ -200,14 +199,6 @@ def _facts(found: Inspection) -> list[tuple[str, str]]:
         index, term, _ = found.installing
         rows.append(("installing", f"a snapshot at {index} of term {term} takes the place of the state"))
     return rows
-
-
-def _print_facts(output: Output, found: Inspection) -> None:
-    if output.is_table:
-        output.table(("WHAT", "VALUE"), _facts(found))
-        return
-    for name, value in _facts(found):
-        output.line(f"{name}: {value}")
 
 
 def _print_segments(output: Output, found: Inspection) -> None:

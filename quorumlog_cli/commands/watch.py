@@ -39,7 +39,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register watch."""
     parser = add_command(subparsers, "watch", run_watch, "follow the changes of keys", _HELP, _EXAMPLES)
     parser.takes_program = True
     define_range(parser)
@@ -59,7 +58,7 @@ def run_watch(args: argparse.Namespace) -> Exit:
     if args.program and shutil.which(args.program[0]) is None:
         raise UsageError(f"there is no program {args.program[0]!r}")
 
-    async def action(client: Client, output: Output) -> Exit:
+    async def action(client: Client, output: Output) -> None:
         events = client.watch(key, range_end, start_revision=args.rev, prev_kv=args.prev_kv)
         async with aclosing(events):
             async for event in events:
@@ -67,7 +66,6 @@ def run_watch(args: argparse.Namespace) -> Exit:
                     await _run_program(args.program, event, is_hex=args.hex)
                 else:
                     _print(output, event)
-        return Exit.OK
 
     return run(args, action, is_write=False)
 

@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, BinaryIO, Final, NoReturn
+from typing import Any, BinaryIO, Final, NoReturn, TypeVar
 
 from quorumlog._text import durations
 from quorumlog._text.autocorrect import option_meant, quoted_meant
@@ -18,6 +18,8 @@ from quorumlog_cli.console.login import add_login_options
 from quorumlog_cli.console.output import FORMATS
 from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_server.environment import ENV_PREFIX, plain_setting
+
+T = TypeVar("T")
 
 ENDPOINTS_VARIABLE: Final = "QUORUMLOG_ENDPOINTS"
 NEAREST_VARIABLE: Final = "QUORUMLOG_NEAREST"
@@ -199,6 +201,12 @@ def add_command(
     return parser
 
 
+def add_group(subparsers: Any, name: str, summary: str, description: str, examples: str = "") -> Any:
+    """Register a command that has subcommands, and return its subparsers."""
+    parser = subparsers.add_parser(name, help=summary, description=description, epilog=examples)
+    return parser.add_subparsers(title="commands", dest=f"{name}_command", metavar="COMMAND", required=True)
+
+
 def add_global_options(
     parser: argparse.ArgumentParser, *, with_defaults: bool, asks_endpoints: bool = True
 ) -> None:
@@ -300,6 +308,18 @@ def tls_files(args: argparse.Namespace) -> tuple[str, ...]:
         getattr(args, f"tls_{name}") or plain_setting(os.environ, ENV_PREFIX + name.upper()) or ""
         for name in TLS_OPTIONS
     )
+
+
+def argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+    """Return `parse` as an argument type: argparse would hide the text of its ValueError."""
+
+    def parsed(text: str) -> T:
+        try:
+            return parse(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return parsed
 
 
 def duration_s(text: str) -> float:

@@ -3,6 +3,9 @@
 The JSON has the form of `etcdctl -w json`: field names of etcd's messages, bytes in base64, no fields that
 are zero, and 64-bit numbers as JSON numbers. The format text-json has text in place of base64. So the
 functions that build JSON leave keys and values as bytes, and `Output.json` encodes them.
+
+In text-json and in exports, binary data, which is anything that is not UTF-8 or has a zero byte, is an
+object: `{"base64":"/wA="}`. So no bytes are lost, and a program cannot mistake it for text.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ FORMATS: Final = ("simple", "table", *JSON_FORMATS)
 
 _CELL_CHARACTERS_MAX: Final = 60
 """Tables truncate longer keys and values, and mark them. The other formats show them completely."""
+BASE64_FIELD: Final = "base64"
+ENCODING_FIELD: Final = "encoding"
 
 
 class OutputError(Exception):
@@ -88,8 +93,19 @@ class Output:
         self.write((text if isinstance(text, bytes) else printable(text).encode()) + b"\n")
 
     def lines(self, lines: Iterable[bytes]) -> None:
-        """Like `line` for each of them, in one write."""
+        """Print lines that `text` has returned, in one write."""
         self.write(b"\n".join([*lines, b""]))
+
+    def text_lines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.line(line)
+
+    def result(self, text: str | bytes, *, json: Any) -> None:
+        """Print a result as one line of text, or as JSON."""
+        if self.is_json:
+            self.json(json)
+        else:
+            self.line(text)
 
     def json(self, value: Any, *, is_list_of_keys: bool = False) -> None:
         """Print one line of JSON. Bytes in `value` become base64, or text if the format is text-json.
@@ -97,10 +113,8 @@ class Output:
         A list of keys may be long, so orjson encodes it. For other values that is not worth its import, and
         it refuses some: file names that are not UTF-8, and users' numbers beyond 64 bits.
         """
-        from quorumlog_cli.console import text_json
-
         is_text = self.format == "text-json"
-        value, convert = (text_json.marked(value), text_json.text_or_base64) if is_text else (value, _base64)
+        value, convert = (_with_encoding(value), text_or_base64) if is_text else (value, _base64)
         if is_list_of_keys:
             import orjson
 
@@ -115,8 +129,21 @@ class Output:
         """Print aligned columns."""
         from quorumlog_cli.console.format import columns  # imported late: plain text does not need it
 
-        for line in columns(list(map(printable, row)) for row in (header, *rows)):
-            self.line(line)
+        self.text_lines(columns(list(map(printable, row)) for row in (header, *rows)))
+
+    def rows(self, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+        """Print rows as a table, or in plain text as comma-separated lines without the header."""
+        if self.is_table:
+            self.table(header, rows)
+        else:
+            self.text_lines(map(", ".join, rows))
+
+    def properties(self, rows: Iterable[tuple[str, str]]) -> None:
+        """Print names and values as a table, or in plain text as lines of "name: value"."""
+        if self.is_table:
+            self.table(("WHAT", "VALUE"), rows)
+        else:
+            self.text_lines(map(": ".join, rows))
 
     def flush(self) -> None:
         try:
@@ -139,6 +166,10 @@ def _standard_output() -> BinaryIO:
 
 def _decoded(data: bytes) -> str:
     return data.decode("utf-8", "backslashreplace")
+
+
+def number_of_keys(count: int) -> str:
+    return "1 key" if count == 1 else f"{count} keys"
 
 
 def table_of_kvs(output: Output, kvs: Iterable[KeyValue]) -> None:
@@ -330,3 +361,18 @@ def status_json(status: MemberStatus) -> dict[str, Any]:
         "storageFormat": status.storage_format,
     }
     return {"header": header_json(status.header), **_without_zeros(fields)}
+
+
+def _with_encoding(value: Any) -> Any:
+    """Add the encoding to a result with keys. A word such as "user" is valid base64 too: unmarked, `import`
+    would take the result for etcdctl's output."""
+    return {ENCODING_FIELD: "text", **value} if isinstance(value, dict) and "kvs" in value else value
+
+
+def text_or_base64(data: bytes) -> str | dict[str, str]:
+    try:
+        if 0 not in data:
+            return data.decode()
+    except UnicodeDecodeError:
+        pass
+    return {BASE64_FIELD: _base64(data)}

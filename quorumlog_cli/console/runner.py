@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
@@ -14,7 +15,9 @@ from quorumlog_cli.console.output import Output, OutputError
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-Action: TypeAlias = "Callable[[Client, Output], Awaitable[Exit]]"
+Action: TypeAlias = "Callable[[Client, Output], Awaitable[Exit | None]]"
+"""Sends the requests of a command, and prints the results. Returns the exit status; None means OK."""
+Command: TypeAlias = Callable[[argparse.Namespace], Exit]
 
 
 def run(
@@ -55,7 +58,7 @@ def run(
 
     async def connected() -> Exit:
         async with client:
-            return await action(client, output)
+            return await action(client, output) or Exit.OK
 
     try:
         status = asyncio.run(connected())
@@ -72,7 +75,18 @@ def run(
         return Exit.INTERRUPTED
 
 
-def print_locally(args: argparse.Namespace, show: Callable[[Output], None], *, default_output: str) -> Exit:
+def with_client(
+    *, is_write: bool, default_output: str = "simple"
+) -> Callable[[Callable[[argparse.Namespace, Client, Output], Awaitable[Exit | None]]], Command]:
+    """Turn an action that also takes the parsed arguments into a command. See `run`."""
+    return lambda action: (
+        lambda args: run(args, partial(action, args), is_write=is_write, default_output=default_output)
+    )
+
+
+def print_locally(
+    args: argparse.Namespace, show: Callable[[Output], None], *, default_output: str = "simple"
+) -> Exit:
     """Print a result that needs no request, and return the exit status."""
     output = Output(args.output or default_output, is_hex=getattr(args, "hex", False))
     try:

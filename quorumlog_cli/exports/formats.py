@@ -1,6 +1,6 @@
 """The format of an export, and the two other formats that can be imported.
 
-An export is JSON Lines, with keys and values as in `quorumlog_cli.console.text_json`:
+An export is JSON Lines, with keys and values as in `quorumlog_cli.console.output`:
 
     {"quorumlog_export":1,"revision":42}
     {"key":"greeting","value":"hello"}
@@ -32,8 +32,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 import orjson
 
 from quorumlog._text.printable import printable_json
-from quorumlog_cli.console import text_json
 from quorumlog_cli.console.format import short
+from quorumlog_cli.console.output import BASE64_FIELD, ENCODING_FIELD, text_or_base64
 from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_cli.exports.json_stream import InvalidFile, JsonStream
 
@@ -101,7 +101,7 @@ def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0
         fields.update(lease=f"{kv.lease:x}", ttl_s=ttl_s, cluster=f"{cluster_id:x}", revision=kv.mod_revision)
         if restored_from:
             fields["restored_from"] = f"{restored_from:x}"
-    return printable_json(orjson.dumps(fields, text_json.text_or_base64).decode())
+    return printable_json(orjson.dumps(fields, text_or_base64).decode())
 
 
 class Reader:
@@ -144,7 +144,7 @@ class Reader:
         place = self._place = self._json.place()
         fields: dict[str, Any] = {}
         for name in self._json.fields():
-            if name == text_json.ENCODING_FIELD:
+            if name == ENCODING_FIELD:
                 raise self._error(
                     "the output of `get -o text-json` cannot be imported: use `quorumlog export`"
                 )
@@ -288,7 +288,7 @@ class Reader:
             return self._json.scalar()
         fields: dict[str, Any] = {}
         for inner in self._json.fields():
-            if inner != text_json.BASE64_FIELD or fields:
+            if inner != BASE64_FIELD or fields:
                 raise self._not_text(name)
             fields[name] = self._json.scalar()
         if not fields:

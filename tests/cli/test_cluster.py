@@ -25,7 +25,7 @@ from quorumlog_cli.cluster.record import Cluster, parse
 from quorumlog_cli.cluster.restore import restore_nodes
 from quorumlog_cli.cluster.settings import Settings, default_directory, settings_of
 from quorumlog_cli.cluster.sockets import check_sockets
-from quorumlog_cli.commands.cluster.subcommands import COMMANDS
+from quorumlog_cli.commands.cluster import COMMANDS
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main
 from quorumlog_server.files.restored_note import read_base

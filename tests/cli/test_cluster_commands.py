@@ -22,7 +22,7 @@ from quorumlog_cli.cluster import operations, probe, stale
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.cluster.record import load
 from quorumlog_cli.cluster.settings import Settings
-from quorumlog_cli.commands.cluster.subcommands import main
+from quorumlog_cli.commands.cluster import main
 from quorumlog_cli.demo.run import SCENARIOS
 from quorumlog_server import compiled
 from raft import DataDirectory, InitialMember

@@ -18,7 +18,7 @@ from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.faults import groups_of
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.commands.cluster.subcommands import main
+from quorumlog_cli.commands.cluster import main
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.faults.client import socket_path
 

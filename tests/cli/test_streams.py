@@ -11,7 +11,7 @@ import pytest
 
 CHILD = """
 import os, sys
-from quorumlog_cli.console.streams import occupy_standard_streams
+from quorumlog_cli.console.process import occupy_standard_streams
 occupy_standard_streams()
 found = os.open(os.devnull, os.O_RDONLY)
 null = os.stat(os.devnull)

@@ -10,7 +10,7 @@ import pytest
 
 from quorumlog import tables
 from quorumlog.tables.definitions import DIALECTS
-from quorumlog_cli.commands.tables import WORDS
+from quorumlog_cli.commands.library import WORDS
 from quorumlog_cli.main import main
 
 

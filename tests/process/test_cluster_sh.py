@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog_cli.commands.cluster.subcommands import COMMANDS
+from quorumlog_cli.commands.cluster import COMMANDS
 from tests.support.cluster.script import Script, table_of
 from tests.support.ports import port_block
 

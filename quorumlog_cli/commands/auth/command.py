@@ -6,11 +6,11 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog_cli.commands.auth import roles, users
-from quorumlog_cli.commands.auth.common import add_group, run_change
-from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.commands.auth.common import run_change
+from quorumlog_cli.console.arguments import add_command, add_group
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output, header_json
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Header
@@ -43,7 +43,6 @@ _ROOT: Final = "root"
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register user, role and auth with their commands."""
     users.add_arguments(subparsers)
     roles.add_arguments(subparsers)
     commands = add_group(subparsers, "auth", "turn authentication on or off", _HELP, _EXAMPLES)
@@ -83,15 +82,12 @@ def run_disable(args: argparse.Namespace) -> Exit:
     return run_change(args, lambda auth: auth.disable(), "Authentication Disabled")
 
 
-def run_status(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        header, is_enabled, revision = await client.auth.status()
-        if output.is_json:
-            fields = {"header": header_json(header), "enabled": is_enabled, "authRevision": revision}
-            output.json({name: value for name, value in fields.items() if value})
-        else:
-            output.line(f"Authentication Status: {str(is_enabled).lower()}")
-            output.line(f"AuthRevision: {revision}")
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_status(args: argparse.Namespace, client: Client, output: Output) -> None:
+    header, is_enabled, revision = await client.auth.status()
+    if output.is_json:
+        fields = {"header": header_json(header), "enabled": is_enabled, "authRevision": revision}
+        output.json({name: value for name, value in fields.items() if value})
+    else:
+        output.line(f"Authentication Status: {str(is_enabled).lower()}")
+        output.line(f"AuthRevision: {revision}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.console.output import Output, header_json
@@ -13,12 +13,6 @@ from quorumlog_cli.console.runner import run
 if TYPE_CHECKING:
     from kvstore.client import Client, Header
     from kvstore.client.auth import Auth, Names
-
-
-def add_group(subparsers: Any, name: str, summary: str, description: str, examples: str) -> Any:
-    """Register a command that has commands of its own, and return the place for those."""
-    parser = subparsers.add_parser(name, help=summary, description=description, epilog=examples)
-    return parser.add_subparsers(title="commands", dest=f"{name}_command", metavar="COMMAND", required=True)
 
 
 def name(text: str) -> str:
@@ -35,13 +29,8 @@ def name(text: str) -> str:
 def run_change(args: argparse.Namespace, change: Callable[[Auth], Awaitable[Header]], done: str) -> Exit:
     """Make a change, and print `done`."""
 
-    async def action(client: Client, output: Output) -> Exit:
-        header = await change(client.auth)
-        if output.is_json:
-            output.json({"header": header_json(header)})
-        else:
-            output.line(done)
-        return Exit.OK
+    async def action(client: Client, output: Output) -> None:
+        output.result(done, json={"header": header_json(await change(client.auth))})
 
     return run(args, action, is_write=True)
 
@@ -54,5 +43,4 @@ def print_names(output: Output, result: Names, kind: str) -> None:
     elif output.is_table:
         output.table((kind.upper(),), [(each,) for each in result.names])
     else:
-        for each in result.names:
-            output.line(each)
+        output.text_lines(result.names)

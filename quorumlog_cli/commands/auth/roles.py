@@ -7,12 +7,12 @@ import base64
 from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
-from quorumlog_cli.commands.auth.common import add_group, name, print_names, run_change
+from quorumlog_cli.commands.auth.common import name, print_names, run_change
 from quorumlog_cli.commands.kv import bounds, define_range
-from quorumlog_cli.console.arguments import add_command, word
+from quorumlog_cli.console.arguments import add_command, add_group, word
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.console.output import Output, header_json
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -32,7 +32,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register role with its commands."""
     commands = add_group(subparsers, "role", "manage roles and their permissions", _HELP, _EXAMPLES)
     add = add_command(commands, "role add", run_add, "add a role")
     delete = add_command(commands, "role delete", run_delete, "delete a role")
@@ -78,20 +77,14 @@ def run_revoke(args: argparse.Namespace) -> Exit:
     )
 
 
-def run_get(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        print_role(output, args.role, await client.auth.role_get(args.role))
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_get(args: argparse.Namespace, client: Client, output: Output) -> None:
+    print_role(output, args.role, await client.auth.role_get(args.role))
 
 
-def run_list(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        print_names(output, await client.auth.role_list(), "role")
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
+    print_names(output, await client.auth.role_list(), "role")
 
 
 def print_role(output: Output, role_name: str, role: Role) -> None:

@@ -6,13 +6,13 @@ import argparse
 import sys
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.auth.common import add_group, name, print_names, run_change
+from quorumlog_cli.commands.auth.common import name, print_names, run_change
 from quorumlog_cli.commands.auth.roles import print_role
-from quorumlog_cli.console.arguments import add_command, word
+from quorumlog_cli.console.arguments import add_command, add_group, word
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.login import PASSWORD_BYTES_MAX
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.runner import run
+from quorumlog_cli.console.runner import with_client
 
 if TYPE_CHECKING:
     from kvstore.client import Client, Header
@@ -38,7 +38,6 @@ examples:
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register user with its commands."""
     commands = add_group(subparsers, "user", "manage the users of the store", _HELP, _EXAMPLES)
     add = add_command(commands, "user add", run_add, "add a user", f"Add a user.\n\n{_INPUT_HELP}")
     add.add_argument("name", metavar="USER[:PASSWORD]", type=name, help="name of the new user")
@@ -103,23 +102,20 @@ def run_revoke_role(args: argparse.Namespace) -> Exit:
     return run_change(args, lambda auth: auth.user_revoke_role(args.name, args.role), done)
 
 
-def run_get(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        roles = await client.auth.user_get(args.name)
-        if not output.is_json:
-            output.line(f"User: {args.name}")
-        if args.detail:
-            for role in roles.names:
-                if not output.is_json:
-                    output.line("")
-                print_role(output, role, await _role(client, role, roles.header))
-        elif output.is_json:
-            print_names(output, roles, "role")
-        else:
-            output.line(" ".join(("Roles:", *roles.names)))
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_get(args: argparse.Namespace, client: Client, output: Output) -> None:
+    roles = await client.auth.user_get(args.name)
+    if not output.is_json:
+        output.line(f"User: {args.name}")
+    if args.detail:
+        for role in roles.names:
+            if not output.is_json:
+                output.line("")
+            print_role(output, role, await _role(client, role, roles.header))
+    elif output.is_json:
+        print_names(output, roles, "role")
+    else:
+        output.line(" ".join(("Roles:", *roles.names)))
 
 
 async def _role(client: Client, role: str, header: Header) -> Role:
@@ -132,12 +128,9 @@ async def _role(client: Client, role: str, header: Header) -> Role:
     return await client.auth.role_get(role)
 
 
-def run_list(args: argparse.Namespace) -> Exit:
-    async def action(client: Client, output: Output) -> Exit:
-        print_names(output, await client.auth.user_list(), "user")
-        return Exit.OK
-
-    return run(args, action, is_write=False)
+@with_client(is_write=False)
+async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
+    print_names(output, await client.auth.user_list(), "user")
 
 
 def _new_password(args: argparse.Namespace, user: str) -> str:

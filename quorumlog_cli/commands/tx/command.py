@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.tx import action_options
@@ -16,12 +19,12 @@ from quorumlog_cli.commands.tx.options import (
     token,
     transaction_id,
 )
-from quorumlog_cli.console.arguments import add_command, count, duration_s, tls_files
+from quorumlog_cli.console.arguments import add_command, add_group, count, duration_s, tls_files
 from quorumlog_cli.console.confirmation import check_confirmation, confirms, not_confirmed
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import columns
 from quorumlog_cli.console.output import Output, OutputError
-from quorumlog_cli.console.runner import report_output_failure
+from quorumlog_cli.console.runner import Command, print_locally, report_output_failure
 
 if TYPE_CHECKING:
     from quorumlog_cli.tx.client import CoordinatorClient, Json
@@ -289,15 +292,11 @@ example:
   quorumlog tx top --interval 5s
 """
 
-Action = Callable[["CoordinatorClient", Output], Exit]
+Action = Callable[["CoordinatorClient", Output], Exit | None]
 
 
 def add_arguments(subparsers: Any) -> None:
-    """Register tx and its commands."""
-    tx = subparsers.add_parser(
-        "tx", help="inspect distributed transactions and intervene", description=_HELP, epilog=_EPILOG
-    )
-    commands = tx.add_subparsers(title="commands", dest="tx_command", metavar="COMMAND", required=True)
+    commands = add_group(subparsers, "tx", "inspect distributed transactions and intervene", _HELP, _EPILOG)
 
     listing = _command(commands, "list", run_list, "list transactions", _LIST_HELP, _LIST_EXAMPLES)
     add_filters(listing)
@@ -459,114 +458,112 @@ def _command(
     return parser
 
 
-def run_list(args: argparse.Namespace) -> Exit:
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.tx import story
-
-        query = [*filters(args), ("limit", str(args.limit))]
-        page = client.transactions([*query, ("cursor", args.cursor)] if args.cursor else query)
-        if output.is_json:
-            output.json(page)
-            return Exit.OK
-        rows = story.list_rows(page["transactions"], client.now)
-        if output.is_table:
-            for line in columns([story.LIST_HEADER, *rows]) if rows else ["No transaction matches."]:
-                output.line(line)
-        else:
-            for row in rows:
-                output.line(", ".join(row))
-        output.flush()
-        has_both = 0 < len(args.gids) < len(filters(args))
-        if any("explanation" not in transaction for transaction in page["transactions"]):
-            ignored = ". With ids, it ignores the filters" if has_both else ""
-            complain("quorumlog tx list", story.UNEXPLAINED + ignored)
-        missing = set(args.gids) - {transaction["gid"] for transaction in page["transactions"]}
-        if missing and not page["next_cursor"]:
-            why = "not found, or not matched by the filters" if has_both else "not found"
-            complain("quorumlog tx list", f"{why}: {', '.join(sorted(missing))}")
-        if page["next_cursor"]:
-            complain(
-                "quorumlog tx list",
-                f"there are more: continue with --cursor {page['next_cursor']}",
-            )
-        return Exit.OK
-
-    return _run(args, action)
+def _with_coordinator(
+    action: Callable[[argparse.Namespace, CoordinatorClient, Output], Exit | None],
+) -> Command:
+    """Turn an action that also takes the parsed arguments into a command."""
+    return lambda args: _run(args, partial(action, args))
 
 
-def run_show(args: argparse.Namespace) -> Exit:
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.tx import story
+@_with_coordinator
+def run_list(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
+    from quorumlog_cli.tx import story
 
-        transaction = client.transaction(args.gid)
-        query = [(name, str(value)) for name in ("step", "limit", "offset") if (value := getattr(args, name))]
-        if query or transaction["type"] == "workflow":
-            transaction = {**transaction, "story": client.story(args.gid, query)}
-        if output.is_json:
-            output.json(transaction)
-            return Exit.OK
-        for line in story.describe(transaction, client.now, is_one_step=bool(args.step)):
-            output.line(line)
-        return Exit.OK
+    query = [*filters(args), ("limit", str(args.limit))]
+    page = client.transactions([*query, ("cursor", args.cursor)] if args.cursor else query)
+    if output.is_json:
+        output.json(page)
+        return
+    rows = story.list_rows(page["transactions"], client.now)
+    if output.is_table:
+        output.text_lines(columns([story.LIST_HEADER, *rows]) if rows else ["No transaction matches."])
+    else:
+        for row in rows:
+            output.line(", ".join(row))
+    output.flush()
+    has_both = 0 < len(args.gids) < len(filters(args))
+    if any("explanation" not in transaction for transaction in page["transactions"]):
+        ignored = ". With ids, it ignores the filters" if has_both else ""
+        complain("quorumlog tx list", story.UNEXPLAINED + ignored)
+    missing = set(args.gids) - {transaction["gid"] for transaction in page["transactions"]}
+    if missing and not page["next_cursor"]:
+        why = "not found, or not matched by the filters" if has_both else "not found"
+        complain("quorumlog tx list", f"{why}: {', '.join(sorted(missing))}")
+    if page["next_cursor"]:
+        complain("quorumlog tx list", f"there are more: continue with --cursor {page['next_cursor']}")
 
-    return _run(args, action)
+
+@_with_coordinator
+def run_show(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
+    from quorumlog_cli.tx import story
+
+    transaction = client.transaction(args.gid)
+    query = [(name, str(value)) for name in ("step", "limit", "offset") if (value := getattr(args, name))]
+    if query or transaction["type"] == "workflow":
+        transaction = {**transaction, "story": client.story(args.gid, query)}
+    if output.is_json:
+        output.json(transaction)
+        return
+    output.text_lines(story.describe(transaction, client.now, is_one_step=bool(args.step)))
 
 
-def run_timeline(args: argparse.Namespace) -> Exit:
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.tx import story
+@_with_coordinator
+def run_timeline(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
+    from quorumlog_cli.tx import story
 
-        transaction = client.transaction(args.gid)
-        if output.is_json:
-            output.json(transaction["timeline"])
-        elif output.is_table:
-            for line in story.timeline(transaction, client.now):
-                output.line(line)
-        else:
-            for row in story.timeline_rows(transaction, client.now):
-                output.line(", ".join(row))
-        return Exit.OK
-
-    return _run(args, action)
+    transaction = client.transaction(args.gid)
+    if output.is_json:
+        output.json(transaction["timeline"])
+    elif output.is_table:
+        output.text_lines(story.timeline(transaction, client.now))
+    else:
+        for row in story.timeline_rows(transaction, client.now):
+            output.line(", ".join(row))
 
 
 def run_lint(args: argparse.Namespace) -> Exit:
-    from quorumlog_cli.commands.tx import lint
+    found = {path: _lint(path) for path in args.files}
 
-    output = Output(args.output or "table", is_hex=False)
+    def show(output: Output) -> None:
+        if output.is_json:
+            output.json(found)
+        else:
+            output.text_lines(f"{path}: {problem}" for path in found for problem in found[path])
+
+    return print_locally(args, show) or (Exit.REFUSED if any(found.values()) else Exit.OK)
+
+
+def _lint(path: str) -> list[str]:
+    """Return what is wrong with the request in a file, and what may go wrong later."""
+    from coordinator.api.lint import lint
+
     try:
-        status = lint.run(args, output)
-        output.flush()
-        return status
-    except OutputError as error:
-        return report_output_failure(f"quorumlog {args.command}", error)
+        with nullcontext(sys.stdin.buffer) if path == "-" else open(path, "rb") as file:
+            return lint(file.read())
+    except OSError as error:
+        return [str(error)]
 
 
-def run_intervention(args: argparse.Namespace) -> Exit:
+@_with_coordinator
+def run_intervention(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
     """Run retry, rollback or stop."""
+    from quorumlog_cli.commands.tx import interventions
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import interventions
-
-        what = {each.name: each for each in interventions.ALL}[args.command.removeprefix("tx ")]
-        return interventions.Intervening(args, client, output, what).run()
-
-    return _run(args, action)
+    what = {each.name: each for each in interventions.ALL}[args.command.removeprefix("tx ")]
+    return interventions.Intervening(args, client, output, what).run()
 
 
-def run_action(args: argparse.Namespace) -> Exit:
+@_with_coordinator
+def run_action(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
     """Run send, rerun, release or accept, or done for workflows."""
+    from quorumlog_cli.commands.tx.actions import Acting
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx.actions import Acting
-
-        return Acting(args, client, output).run()
-
-    return _run(args, action)
+    return Acting(args, client, output).run()
 
 
 def run_done(args: argparse.Namespace) -> Exit:
-    """With filters, the only positional argument is the step."""
+    """Run done for one transaction, or for the workflows that filters select. With filters, the only
+    positional argument is the step."""
     words = [word for word in (args.gid, args.step) if word is not None]
     args.gids = []
     has_filters = bool(filters(args))
@@ -576,25 +573,21 @@ def run_done(args: argparse.Namespace) -> Exit:
     return run_action(args) if has_filters or args.dry_run else run_repair(args)
 
 
-def run_repair(args: argparse.Namespace) -> Exit:
+@_with_coordinator
+def run_repair(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
     """Run skip, done or redirect."""
+    from quorumlog_cli.tx import story
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.tx import story
-
-        parameters = {"step": args.step, "reason": args.reason}
-        if "url" in args:
-            parameters["url"] = args.url
-        now = client.act(args.gid, args.command.removeprefix("tx "), parameters, getattr(args, "value", None))
-        if output.is_json:
-            output.json(now)
-        elif now.get("runs_in"):  # its worker has yet to carry the request out
-            output.line(f"{args.gid}: being completed")
-        else:
-            output.line(f"{args.gid}: {story.next_event(now, client.now) or story.shown_status(now)}")
-        return Exit.OK
-
-    return _run(args, action)
+    parameters = {"step": args.step, "reason": args.reason}
+    if "url" in args:
+        parameters["url"] = args.url
+    now = client.act(args.gid, args.command.removeprefix("tx "), parameters, getattr(args, "value", None))
+    if output.is_json:
+        output.json(now)
+    elif now.get("runs_in"):  # its worker has yet to carry the request out
+        output.line(f"{args.gid}: being completed")
+    else:
+        output.line(f"{args.gid}: {story.next_event(now, client.now) or story.shown_status(now)}")
 
 
 def run_resume(args: argparse.Namespace) -> Exit:
@@ -610,10 +603,9 @@ def run_resume(args: argparse.Namespace) -> Exit:
             if not confirms(warning):
                 return not_confirmed(args)
         cluster = client.resume()
-        if output.is_json:
-            output.json(cluster)
-        else:
-            output.line(f"the coordinator has resumed; unfinished transactions: {cluster['unfinished']}")
+        output.result(
+            f"the coordinator has resumed; unfinished transactions: {cluster['unfinished']}", json=cluster
+        )
         if args.yes and _may_have_workflows(client, cluster):
             output.flush()
             complain(f"quorumlog {args.command}", " ".join(story.AFTER_RESTORE))
@@ -647,25 +639,19 @@ def run_export(args: argparse.Namespace) -> Exit:
     if args.as_test and len(args.gids) != 1:
         raise UsageError("--as-test needs the id of one transaction")
 
-    def write_test(client: CoordinatorClient, output: Output) -> Exit:
+    def write_test(client: CoordinatorClient, output: Output) -> None:
         from quorumlog_cli.commands.tx.as_test import NotTestable, as_test
 
         try:
-            lines = [*as_test(client.transaction(args.gids[0], with_payloads=True))]
+            output.text_lines([*as_test(client.transaction(args.gids[0], with_payloads=True))])
         except NotTestable as error:
             raise UsageError(str(error)) from None
-        for line in lines:
-            output.line(line)
-        return Exit.OK
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        if args.as_test:
-            return write_test(client, output)
+    def write_json(client: CoordinatorClient, output: Output) -> None:
         for transaction in client.export(filters(args)):
             output.json(transaction)
-        return Exit.OK
 
-    return _run(args, action)
+    return _run(args, write_test if args.as_test else write_json)
 
 
 def run_orphans(args: argparse.Namespace) -> Exit:
@@ -676,7 +662,7 @@ def run_orphans(args: argparse.Namespace) -> Exit:
     except ValueError as error:
         raise UsageError(f"{args.source}: {error}") from None
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
+    def action(client: CoordinatorClient, output: Output) -> None:
         from quorumlog_cli.commands.tx import orphans
 
         found = orphans.find(source, client)
@@ -684,9 +670,7 @@ def run_orphans(args: argparse.Namespace) -> Exit:
             output.json(found)
         else:
             rows = orphans.rows(found)
-            for line in columns([orphans.HEADER, *rows]) if rows else ["There is no orphaned branch."]:
-                output.line(line)
-        return Exit.OK
+            output.text_lines(columns([orphans.HEADER, *rows]) if rows else ["There is no orphaned branch."])
 
     return _run(args, action)
 
@@ -695,58 +679,47 @@ def run_schedules(args: argparse.Namespace) -> Exit:
     if args.how and not args.name:
         raise UsageError(f"name the schedule to {args.how}")
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import schedules
+    def action(client: CoordinatorClient, output: Output) -> None:
+        from quorumlog_cli.commands.tx import tables
 
         found = client.change_schedule(args.name, args.how) if args.how else client.schedules()
         if output.is_json:
             output.json(found)
-            return Exit.OK
-        rows = [*schedules.rows(found["schedules"], client.now)]
-        for line in columns([schedules.HEADER, *rows]) if rows else ["There is no schedule."]:
-            output.line(line)
-        return Exit.OK
+            return
+        rows = [*tables.schedule_rows(found["schedules"], client.now)]
+        output.text_lines(columns([tables.SCHEDULES_HEADER, *rows]) if rows else ["There is no schedule."])
 
     return _run(args, action)
 
 
-def run_census(args: argparse.Namespace) -> Exit:
+@_with_coordinator
+def run_census(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
     """Run workers or functions."""
+    from quorumlog_cli.commands.tx import tables
 
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import census
-
-        what = args.command.removeprefix("tx ")
-        given = {"service": args.service, "limit": str(args.limit)}
-        given |= {"function": args.function} if what == "workers" else {"unserved": args.unserved and "true"}
-        found = client.census(what, [(name, value) for name, value in given.items() if value])
-        if output.is_json:
-            output.json(found)
-            return Exit.OK
-        for line in census.lines(what, found[what], is_table=output.is_table):
-            output.line(line)
-        if found["more"]:
-            output.flush()
-            complain(f"quorumlog {args.command}", "there are more: raise --limit, or name a --service")
-        return Exit.OK
-
-    return _run(args, action)
+    what = args.command.removeprefix("tx ")
+    given = {"service": args.service, "limit": str(args.limit)}
+    given |= {"function": args.function} if what == "workers" else {"unserved": args.unserved and "true"}
+    found = client.census(what, [(name, value) for name, value in given.items() if value])
+    if output.is_json:
+        output.json(found)
+        return
+    output.text_lines(tables.census_lines(what, found[what], is_table=output.is_table))
+    if found["more"]:
+        output.flush()
+        complain(f"quorumlog {args.command}", "there are more: raise --limit, or name a --service")
 
 
-def run_top(args: argparse.Namespace) -> Exit:
-    def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.commands.tx import top
+@_with_coordinator
+def run_top(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
+    from quorumlog_cli.commands.tx import top
 
-        if output.is_json:
-            output.json(top.snapshot(client))
-        elif output.is_terminal:
-            top.watch(client, output, args.interval)
-        else:
-            for line in top.frame(top.snapshot(client), client.address, client.now):
-                output.line(line)
-        return Exit.OK
-
-    return _run(args, action)
+    if output.is_json:
+        output.json(top.snapshot(client))
+    elif output.is_terminal:
+        top.watch(client, output, args.interval)
+    else:
+        output.text_lines(top.frame(top.snapshot(client), client.address, client.now))
 
 
 def _run(args: argparse.Namespace, action: Action) -> Exit:
@@ -759,7 +732,7 @@ def _run(args: argparse.Namespace, action: Action) -> Exit:
     )
     output = Output(args.output or "table", is_hex=False)
     try:
-        status = action(client, output)
+        status = action(client, output) or Exit.OK
         output.flush()
         if client.ack_warning:
             complain(command, client.ack_warning)

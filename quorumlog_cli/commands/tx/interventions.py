@@ -167,8 +167,7 @@ class Intervening:
             for transaction in concerned:
                 self._output.json(transaction)
         else:
-            for line in self._announcement(found):
-                self._output.line(line)
+            self._output.text_lines(self._announcement(found))
         if self._args.dry_run:
             return Exit.OK
         self._output.flush()
@@ -230,8 +229,7 @@ class Intervening:
         except KeyboardInterrupt:
             status, why_early = Exit.INTERRUPTED, "interrupted"
         if not self._output.is_json:
-            for line in groups.lines():
-                self._output.line(line)
+            self._output.text_lines(groups.lines())
         if why_early and done < len(gids):
             self._output.flush()
             rest = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"

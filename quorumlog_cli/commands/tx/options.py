@@ -12,7 +12,7 @@ from quorumlog._text.durations import duration_s
 from quorumlog._text.files import decoded
 from quorumlog._text.words import plain
 from quorumlog_cli.cluster.defaults import default_coordinator_urls
-from quorumlog_cli.console.arguments import word
+from quorumlog_cli.console.arguments import argument_type, word
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.environment import plain_setting
 
@@ -136,11 +136,9 @@ def _status(text: str) -> str:
     return word(text).replace("-", " ")  # a hyphen needs no quotes in a shell
 
 
+@argument_type
 def _span_s(text: str) -> int:
-    try:
-        return ceil(duration_s(text))
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    return ceil(duration_s(text))
 
 
 def _time(text: str) -> str:

@@ -93,10 +93,9 @@ def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -
 
 
 def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:
-    if output.is_json:
-        output.json({"purged": tally.purged, "kept": tally.kept, "dry_run": tally.is_dry_run})
-    else:
-        output.line(tally.sentence())
+    output.result(
+        tally.sentence(), json={"purged": tally.purged, "kept": tally.kept, "dry_run": tally.is_dry_run}
+    )
     output.flush()
     if tally.kept:
         why = "have a call in flight or an unfinished parent, or could not be removed"

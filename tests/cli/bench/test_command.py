@@ -20,7 +20,7 @@ from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.plan import Settings, Step, Topology
 from quorumlog_cli.bench.results import Result, Row
-from quorumlog_cli.commands.cluster import subcommands as cluster
+from quorumlog_cli.commands import cluster
 from quorumlog_cli.main import main
 from quorumlog_server.compiled import local_remedy
 from tests.support.bench_fields import undocumented

@@ -1,20 +1,22 @@
-"""Formats the live workers, and the workflow functions with their queues, as tables."""
+"""Formats the workers, the functions and the schedules of workflows as tables."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
 from typing import Final
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import STATES
-from quorumlog_cli.console.format import columns, short
+from quorumlog_cli.console.format import columns, parse_time, short, until
 from quorumlog_cli.tx.client import Json
 
 _WORKERS_HEADER: Final = ("SERVICE", "WORKER", "HOST", "RUNNING", "FUNCTIONS")
 _FUNCTIONS_HEADER: Final = ("SERVICE", "FUNCTION", "WORKERS", *map(str.upper, STATES), "REMARK")
+SCHEDULES_HEADER: Final = ("SCHEDULE", "SERVICE", "WORKFLOW", "WHEN", "NEXT")
 
 
-def lines(what: str, found: Sequence[Json], *, is_table: bool) -> Iterable[str]:
+def census_lines(what: str, found: Sequence[Json], *, is_table: bool) -> Iterable[str]:
     """Format the "workers" or the "functions"."""
     header, row = (_WORKERS_HEADER, _worker_row) if what == "workers" else (_FUNCTIONS_HEADER, _function_row)
     if not is_table:
@@ -37,3 +39,10 @@ def _remark(function: Json) -> str:
     if function["unserved"]:
         return "NO WORKER DEFINES IT" + (", so its schedules start nothing" if function["schedules"] else "")
     return ", ".join(f"{limit}={function[limit]}" for limit in ("at_once", "per_minute") if function[limit])
+
+
+def schedule_rows(schedules: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
+    for each in schedules:
+        then = until(parse_time(each["next"]), now) if each["next"] else f"paused by {each['paused_by']}"
+        when = f"{each['cron']} ({each['zone']})"
+        yield tuple(map(printable, (each["name"], each["service"], each["workflow"], when, then)))

@@ -1,4 +1,4 @@
-"""The standard streams of a process that runs a command: closed ones, and output that cannot be written."""
+"""Sets up the process of a command: its standard streams, and the settings of grpcio."""
 
 from __future__ import annotations
 
@@ -85,3 +85,15 @@ def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
         return int(status)
     unwritten = report_unwritten(command, descriptor.failure)
     return int(status or unwritten)
+
+
+def configure_grpcio(*, imports_user_code: bool = False) -> None:
+    """Set the defaults of grpcio for this process. Call this before grpcio is imported."""
+    # gRPC writes its own lines to standard error whenever a connection ends. Whatever matters is an exception
+    # as well, and we report that ourselves.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    # On macOS `subprocess` forks, and grpcio's fork handlers can abort the child before its exec
+    # (grpc/grpc#43062). Our own code never uses grpcio in a forked child, but a user's may. `putenv` leaves
+    # `os.environ` unchanged, so the users' programs that `lock` and `watch` run do not inherit the setting.
+    if not imports_user_code and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
+        os.putenv("GRPC_ENABLE_FORK_SUPPORT", "0")

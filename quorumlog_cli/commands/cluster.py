@@ -20,7 +20,7 @@ from quorumlog_cli.cluster.settings import Settings, settings_of
 from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.console.arguments import count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
-from quorumlog_cli.console.login import add_login_options, credentials
+from quorumlog_cli.console.login import add_login_options, credentials, login_arguments
 from quorumlog_cli.console.output import FORMATS, Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure
 from quorumlog_cli.console.typos import did_you_mean
@@ -140,16 +140,13 @@ def _ctl(cluster: Cluster, _: Output, *arguments: str) -> int:
     return main(arguments)
 
 
-def _demo(_: Cluster, __: Output, *arguments: str) -> int:
-    from quorumlog_cli.main import main
+def _forward(name: str) -> Callable[..., int]:
+    def run(_: Cluster, __: Output, *arguments: str) -> int:
+        from quorumlog_cli.main import main
 
-    return main(["demo", *arguments])
+        return main([name, *arguments])
 
-
-def _bench(_: Cluster, __: Output, *arguments: str) -> int:
-    from quorumlog_cli.main import main
-
-    return main(["bench", *arguments])
+    return run
 
 
 def _ui(cluster: Cluster, output: Output, size: int | None = None) -> None:
@@ -303,14 +300,14 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "NAME...",
         f"show what clients see during a failure. NAME is one of {', '.join(DEMOS)}. A demo does not touch "
         "this cluster, and takes less than a minute",
-        _demo,
+        _forward("demo"),
         changes=False,
     ),
     "bench": Command(
         "[OPTIONS...]",
         "measure throughput and latency, and print a table. The benchmark starts a temporary cluster of its "
         "own, and takes under a minute; `bench --help` lists its options",
-        _bench,
+        _forward("bench"),
         changes=False,
     ),
 }
@@ -354,6 +351,25 @@ environment:
 """
 
 
+def add_arguments(subparsers: Any) -> None:
+    parser = subparsers.add_parser(
+        "cluster", help="start, stop and break a cluster on this machine", add_help=False
+    )
+    parser.add_argument("-h", "--help", action="store_true")
+    add_login_options(parser, default=argparse.SUPPRESS)
+    # `ctl` and `logs` pass on any options, so argparse must not look for them after a command. The
+    # choices are for shell completion: argparse does not check them here.
+    parser.add_argument("arguments", nargs=argparse.REMAINDER, choices=list(COMMANDS))
+    parser.set_defaults(run=run_cluster)
+
+
+def run_cluster(args: argparse.Namespace) -> int:
+    name, *rest = ["help"] if args.help or not args.arguments else args.arguments
+    if name == "status" and not rest and getattr(args, "output", None):  # `quorumlog -o json cluster status`
+        rest = ["-o", args.output]
+    return main([name, *login_arguments(args), *rest], "quorumlog cluster")
+
+
 def main(arguments: Sequence[str], program: str) -> int:
     """Run a command, and return its exit status. `program` is what the user typed before the arguments."""
     name = name_of(program)
@@ -385,8 +401,7 @@ def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     options, rest = _login_options([] if name in _WRAPPERS else given)
     given = given if name in _WRAPPERS else rest
     if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in _WRAPPERS):
-        for line in _help(settings, given if name in _HELP_WORDS else [name]).splitlines():
-            output.line(line)
+        output.text_lines(_help(settings, given if name in _HELP_WORDS else [name]).splitlines())
         return 0
     command = _command(name)
     counts, given = _counts(command, given)
@@ -445,7 +460,7 @@ def _cluster(settings: Settings, name: str) -> Cluster:
 
 
 def _command(name: str) -> Command:
-    """Raises UsageError."""
+    """Return the command with this name. Raises UsageError."""
     if name not in COMMANDS:
         from quorumlog_cli.main import COMMAND_NAMES  # which may have called this module
 

@@ -1,1 +1,0 @@
-"""`quorumlog cluster`: the commands of a cluster on this machine."""
