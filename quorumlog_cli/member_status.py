@@ -26,19 +26,21 @@ async def ask_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
     """Ask the endpoints of `client`, and then each member that has answered at none of them. Return the
     answers and the members; no members if nobody answered. Raises ClientError."""
     answers = await ask_endpoints(client)
-    here = {endpoint: answer for endpoint, answer in answers.items() if not isinstance(answer, ClientError)}
-    if not here:
+    statuses = {
+        endpoint: answer for endpoint, answer in answers.items() if not isinstance(answer, ClientError)
+    }
+    if not statuses:
         return answers, ()
     # Other members may have a stale list, such as a member that was cut off, or one that has lost its data.
     # A learner refuses to list the members.
-    newest = max(here, key=lambda at: (not here[at].is_learner, here[at].raft_applied_index))
-    async with client.elsewhere([newest]) as one:
+    most_recent = max(statuses, key=lambda at: (not statuses[at].is_learner, statuses[at].raft_applied_index))
+    async with client.elsewhere([most_recent]) as one:
         members = (await one.member_list(linearizable=False)).members
-    known = {answer.header.member_id for answer in here.values()}
+    known = {answer.header.member_id for answer in statuses.values()}
     asked = {endpoint.removeprefix("https://") for endpoint in answers}
     addresses = [one.client_urls[0] for one in members if one.client_urls and one.member_id not in known]
-    elsewhere = [address for address in addresses if urlsplit(address).netloc not in asked]
-    if elsewhere:
-        async with client.elsewhere(elsewhere) as others:
+    remaining = [address for address in addresses if urlsplit(address).netloc not in asked]
+    if remaining:
+        async with client.elsewhere(remaining) as others:
             answers |= await others.status_all()
     return answers, members

@@ -7,10 +7,9 @@ from dataclasses import asdict
 from itertools import groupby
 from typing import Any, Final
 
-from quorumlog_cli.bench.comparison import ROUNDS_MIN, Change, compare
 from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS
 from quorumlog_cli.bench.plan import Settings, Step
-from quorumlog_cli.bench.results import Result, Row
+from quorumlog_cli.bench.results import ROUNDS_MIN, Change, Result, Row, compare
 from quorumlog_server.compiled import local_remedy
 
 SCHEMA: Final = "quorumlog-bench-suite/1"

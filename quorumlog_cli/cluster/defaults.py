@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from quorumlog_cli.cluster.listening import is_listening
 from quorumlog_cli.cluster.numbering import (
     COORDINATOR_PORT_VARIABLE,
     FIRST_COORDINATOR_PORT,
@@ -16,6 +15,7 @@ from quorumlog_cli.cluster.numbering import (
     PORT_VARIABLE,
     PORTS_PER_NODE,
     chosen_port,
+    is_listening,
     usual_coordinator_port,
 )
 
@@ -26,14 +26,14 @@ def default_endpoints(environ: Mapping[str, str]) -> list[str]:
     first = f"127.0.0.1:{port}"
     if is_listening(port):
         return [first]
-    from quorumlog_cli.cluster.discovery import other_local_nodes  # imported late: `get` must start quickly
+    from quorumlog_cli.cluster.record import other_local_nodes  # imported late: `get` must start quickly
 
     return [first, *other_local_nodes([first], environ)]
 
 
 def default_coordinator_urls(environ: Mapping[str, str]) -> list[str]:
     """Return the URLs for requests about distributed transactions. Raises UsageError."""
-    from quorumlog_cli.cluster.discovery import cluster_at
+    from quorumlog_cli.cluster.record import cluster_at
 
     port = chosen_port(environ, PORT_VARIABLE) or FIRST_PORT
     if cluster := cluster_at([f"127.0.0.1:{port}"], environ):

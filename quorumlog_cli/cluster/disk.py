@@ -1,9 +1,19 @@
-"""The disk space of a test cluster: how much it needs, and what it leaves behind."""
+"""The files of a temporary cluster: their directory, the space that they need, and their removal.
+
+The process that makes a scratch directory locks a file in it, and the kernel releases the lock when the
+process ends. So after a SIGKILL, the next demo or benchmark can remove the directory. One without such a file
+is left alone.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import os
 import shutil
-from collections.abc import Iterable, Sequence
+import stat
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,10 +26,13 @@ RESERVE_BYTES: Final = 32 << 20
 RESERVE_FLAG: Final = f"--disk-reserve-bytes={RESERVE_BYTES}"
 NODE_BYTES: Final = 16 << 20
 """What a node with little data takes: its log, and a ballast file of a third of the reserve."""
+PREFIX: Final = "quorumlog-scratch-"
+LOCK: Final = "quorumlog-scratch.lock"
 
 
-def check_room(directory: Path, size: int, flags: Sequence[str]) -> None:
-    """Raises ClusterError if `size` new nodes would refuse writes. `flags` may set a reserve of their own."""
+def check_space(directory: Path, size: int, flags: Sequence[str]) -> None:
+    """Check that `size` new nodes would accept writes, unless `flags` set their own reserve. Raises
+    ClusterError."""
     has_own_reserve = any(flag.startswith("--disk") for flag in flags)
     if not has_own_reserve and (text := shortage(directory, size)):
         raise ClusterError(text)
@@ -49,3 +62,43 @@ def remove_data(nodes: Iterable[Node]) -> None:
     """Remove the data directories of stopped nodes. Their logs stay."""
     for node in nodes:
         shutil.rmtree(node.data_dir, ignore_errors=True)
+
+
+@contextlib.contextmanager
+def scratch_directory(parent: Path | None = None) -> Iterator[Path]:
+    """Make an empty directory in `parent`, by default the system's temporary directory, and remove it at the
+    end. Also remove those that killed processes have left there."""
+    parent = parent or Path(tempfile.gettempdir())
+    remove_leftovers(parent)
+    directory, creator = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent)), os.getpid()
+    try:
+        # Lock it before it gets its name, or another process could take the directory for a leftover.
+        unlocked = directory / f"{LOCK}.new"
+        with unlocked.open("xb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            unlocked.rename(directory / LOCK)
+            yield directory
+    finally:
+        if os.getpid() == creator:  # a forked child gets here when it exits
+            shutil.rmtree(directory, ignore_errors=True)
+
+
+def remove_leftovers(parent: Path) -> None:
+    """Remove the scratch directories in `parent` whose processes are gone."""
+    for directory in parent.glob(f"{PREFIX}*"):
+        with contextlib.suppress(OSError):  # its owner still runs, or another process is removing it
+            _remove_if_left(directory)
+
+
+def _remove_if_left(directory: Path) -> None:
+    """Remove one such directory. Raises OSError if it is not ours, or if its process still runs."""
+    # Anybody may put anything there: a link, or a directory of theirs.
+    found = directory.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+        return
+    lock = os.open(directory / LOCK, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        shutil.rmtree(directory, ignore_errors=True)
+    finally:
+        os.close(lock)

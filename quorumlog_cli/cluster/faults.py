@@ -10,10 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from quorumlog._text.words import split_list
-from quorumlog_cli.cluster.names import no_such_node, node_called
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.numbering import SIZE_MAX
-from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.cluster.record import Cluster, no_such_node, node_called
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure
@@ -35,7 +34,7 @@ Requests: TypeAlias = dict[Node, Request]
 Answers: TypeAlias = dict[Node, dict[str, Any] | AskError]
 
 
-def set_of(*links: dict[str, Any]) -> Request:
+def _set_request(*links: dict[str, Any]) -> Request:
     return {"op": "set", "links": list(links)}
 
 
@@ -73,13 +72,13 @@ def partition(groups: Sequence[Sequence[Node]]) -> Requests:
     for group in groups:
         others = [node.peer_url for other in groups if other is not group for node in other]
         for node in group:
-            requests[node] = set_of({"peers": "all", "cut": False}, {"peers": others, "cut": True})
+            requests[node] = _set_request({"peers": "all", "cut": False}, {"peers": others, "cut": True})
     return requests
 
 
-def isolate(cluster: Cluster, own: Node) -> Requests:
-    told = set_of({"peers": [own.peer_url], "cut": True})
-    return dict.fromkeys(cluster.nodes, told) | {own: set_of({"peers": "all", "cut": True})}
+def isolate(cluster: Cluster, node: Node) -> Requests:
+    request = _set_request({"peers": [node.peer_url], "cut": True})
+    return dict.fromkeys(cluster.nodes, request) | {node: _set_request({"peers": "all", "cut": True})}
 
 
 def cut(_: Cluster, sender: Node, to: Node) -> Requests:
@@ -87,28 +86,30 @@ def cut(_: Cluster, sender: Node, to: Node) -> Requests:
     if sender == to:
         raise UsageError("a node has no link to itself")
     return {
-        sender: set_of({"peers": [to.peer_url], "direction": "out", "cut": True}),
-        to: set_of({"peers": [sender.peer_url], "direction": "in", "cut": True}),
+        sender: _set_request({"peers": [to.peer_url], "direction": "out", "cut": True}),
+        to: _set_request({"peers": [sender.peer_url], "direction": "in", "cut": True}),
     }
 
 
-def slow(_: Cluster, own: Node, delay: str) -> Requests:
-    """Raises UsageError."""
+def slow(_: Cluster, node: Node, delay: str) -> Requests:
+    """Delay the messages to and from a node. Raises UsageError."""
     try:
-        return {own: set_of({"peers": "all", "delay_ms": delay_ms(delay)})}
+        return {node: _set_request({"peers": "all", "delay_ms": delay_ms(delay)})}
     except ValueError as error:
         raise UsageError(str(error)) from None
 
 
 def slow_links(cluster: Cluster, one_way_ms: int) -> Requests:
     """Delay every message between the nodes once, at its sender."""
-    return dict.fromkeys(cluster.nodes, set_of({"peers": "all", "direction": "out", "delay_ms": one_way_ms}))
+    return dict.fromkeys(
+        cluster.nodes, _set_request({"peers": "all", "direction": "out", "delay_ms": one_way_ms})
+    )
 
 
-def flaky(_: Cluster, own: Node, share: str) -> Requests:
-    """Raises UsageError."""
+def flaky(_: Cluster, node: Node, share: str) -> Requests:
+    """Drop a share of the messages to and from a node. Raises UsageError."""
     try:
-        return {own: set_of({"peers": "all", "loss_percent": loss_percent(share)})}
+        return {node: _set_request({"peers": "all", "loss_percent": loss_percent(share)})}
     except ValueError as error:
         raise UsageError(str(error)) from None
 
@@ -123,17 +124,17 @@ def show(cluster: Cluster) -> Requests:
 
 def ask(requests: Mapping[Node, Request], timeout_s: float | None = None) -> Answers:
     """Ask all running nodes at once. Return their answers."""
-    questions: dict[Node, PendingRequest] = {}
+    pending: dict[Node, PendingRequest] = {}
     answers: Answers = {}
     for node, request in requests.items():
         if node.state == "running":
             try:
-                questions[node] = PendingRequest(str(node.data_dir), request, timeout_s or TIMEOUT_S)
+                pending[node] = PendingRequest(str(node.data_dir), request, timeout_s or TIMEOUT_S)
             except NotRunning:
                 answers[node] = NotRunning("it is still starting, or was started without fault injection")
-    for node, question in questions.items():
+    for node, sent in pending.items():
         try:
-            answers[node] = question.answer()
+            answers[node] = sent.answer()
         except AskError as error:
             answers[node] = error
     return answers
@@ -157,20 +158,20 @@ def send_and_report(requests: Requests, output: Output, program: str, *, first_l
     asks_only = all(request["op"] == "show" for request in requests.values())
     report = _Report(output, program)
     if first_line:
-        report.say(first_line)
+        report.line(first_line)
     for node in sorted(requests, key=lambda node: node.number):
         answer, state = answers.get(node), node.state
         if isinstance(answer, dict) and answer.get("ok"):
             counters = f"  ({describe_counters(answer['counters'])})" if asks_only else ""
             links = describe_links(answer["links"]) if answer["links"] else "no faults"
-            report.say(f"{node.name}  {links}{counters}")
+            report.line(f"{node.name}  {links}{counters}")
         elif answer is not None:
             reason = answer if isinstance(answer, AskError) else answer.get("error")
             report.refuse(f"{node.name} could not be {'asked' if asks_only else 'told'}: {reason}")
         elif state == "paused":
             report.refuse(f"{node.name} is paused, and keeps its faults")
         else:
-            report.say(f"{node.name}  {state}: will start without faults of its own")
+            report.line(f"{node.name}  {state}: will start without faults of its own")
     return report.end()
 
 
@@ -181,9 +182,9 @@ def compact_logs(cluster: Cluster, output: Output) -> int:
     for node in cluster.nodes:
         match answers.get(node):
             case None:
-                report.say(f"{node.name}  {node.state}: keeps its log")
+                report.line(f"{node.name}  {node.state}: keeps its log")
             case {"compacted_index": index}:
-                report.say(f"{node.name}  compacted its log up to entry {index}")
+                report.line(f"{node.name}  compacted its log up to entry {index}")
             case {"error": reason} | reason:
                 report.refuse(f"{node.name}: {reason}")
     if not answers:
@@ -200,7 +201,7 @@ class _Report:
         self._failure: OutputError | None = None
         self._was_refused = False
 
-    def say(self, text: str) -> None:
+    def line(self, text: str) -> None:
         """Print a line on standard output. If that fails, errors are still printed."""
         if self._failure is None:
             try:

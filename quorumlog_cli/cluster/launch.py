@@ -1,33 +1,26 @@
-"""Starts the process of a node, and reads its log."""
+"""Starts the process of a node, checks that its file system suits it, and reads its log."""
 
 from __future__ import annotations
 
+import errno
+import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
-from quorumlog_cli.cluster.node import Node
+from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.cluster.shadowing import without_shadowing_paths
 from quorumlog_server.environment import plain_setting, without_etcd_variables
+from quorumlog_server.faults.client import socket_path
 
 LAST_LINES_MAX: Final = 12
 _STARTING: Final = " quorumlog.cluster: starting "
-
-
-class Member(Protocol):
-    """The name, data directory and addresses of a member."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def data_dir(self) -> Path: ...
-    @property
-    def client_url(self) -> str: ...
-    @property
-    def peer_url(self) -> str: ...
+_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EPERM)
+"""WSL reports the first for a Windows drive, and Linux the last for a file system without special files."""
 
 
 def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
@@ -81,7 +74,7 @@ def serve_command(cluster: Cluster, node: Node) -> list[str]:
     return [*program, *(word for flag in flags.items() for word in flag)]
 
 
-def member_flags(member: Member, members: Iterable[Member], token: str, *, joins: bool) -> dict[str, str]:
+def member_flags(member: Node, members: Iterable[Node], token: str, *, joins: bool) -> dict[str, str]:
     """Return the flags that make a server one of `members`. etcd takes the same flags."""
     return {
         "--name": member.name,
@@ -102,6 +95,24 @@ def labels_of(node: Node, environ: Mapping[str, str]) -> list[str]:
     return ["--labels", words[node.number - 1]] if node.number <= len(words) else []
 
 
-def initial_cluster(members: Iterable[Member]) -> str:
+def initial_cluster(members: Iterable[Node]) -> str:
     """Return the value of --initial-cluster."""
     return ",".join(f"{member.name}={member.peer_url}" for member in members)
+
+
+def check_sockets(directory: Path) -> None:
+    """Check that the file system supports Unix sockets, which nodes need for fault injection.
+
+    Raises ClusterError if it does not. Other errors, such as a full disk, are for the nodes to report.
+    """
+    try:
+        with socket.socket(socket.AF_UNIX) as probe, socket_path(str(directory)) as path:
+            probe.bind(path)
+            os.unlink(path)
+    except OSError as error:
+        if error.errno in _UNSUPPORTED:
+            raise ClusterError(
+                f"the nodes need Unix sockets, and the file system of {directory} has none "
+                f"({error.strerror}). That is so on a Windows drive in WSL, and in some shared folders. "
+                'Choose a directory elsewhere: export QUORUMLOG_CLUSTER_DIR="$HOME/quorumlog-cluster"'
+            ) from None

@@ -1,8 +1,9 @@
-"""Which ports the nodes of a local cluster have. It imports little, since `quorumlog get` needs it."""
+"""The ports of the nodes of a local cluster. This imports little, since `quorumlog get` needs it."""
 
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Mapping
 from typing import Final
 
@@ -18,6 +19,7 @@ PORTS_PER_NODE: Final = 10
 
 PORT_VARIABLE: Final = "QUORUMLOG_CLUSTER_PORT"
 COORDINATOR_PORT_VARIABLE: Final = "QUORUMLOG_COORDINATOR_PORT"
+_TIMEOUT_S: Final = 1.0
 
 
 def chosen_port(environ: Mapping[str, str], name: str) -> int | None:
@@ -34,3 +36,14 @@ def chosen_port(environ: Mapping[str, str], name: str) -> int | None:
 def usual_coordinator_port(client_port: int) -> int:
     """Return the first port for distributed transactions, for a user who has chosen none."""
     return FIRST_COORDINATOR_PORT if client_port == FIRST_PORT else client_port + 2
+
+
+def is_listening(port: int) -> bool:
+    """Return whether a process listens at this port of 127.0.0.1. Nothing is sent to it."""
+    with socket.socket() as probe:
+        probe.settimeout(_TIMEOUT_S)
+        try:
+            probe.connect(("127.0.0.1", port))
+        except OSError as error:
+            return isinstance(error, TimeoutError)  # its backlog is full
+        return bool(probe.getsockname()[1] != port)  # TCP lets a socket connect to itself

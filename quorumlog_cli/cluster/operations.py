@@ -13,12 +13,11 @@ from typing import Final
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.cluster import faults, stale
-from quorumlog_cli.cluster.launch import last_log_lines, launch
+from quorumlog_cli.cluster.launch import check_sockets, last_log_lines, launch
 from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT, PORT_VARIABLE, SIZE_MAX
 from quorumlog_cli.cluster.ports import check_ports
 from quorumlog_cli.cluster.record import Cluster, check_unused
-from quorumlog_cli.cluster.sockets import check_sockets
 from quorumlog_cli.console.exits import UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy
@@ -55,7 +54,7 @@ def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
         raise ClusterError(_how_to_resize(cluster, size))
     if moved := list(filter(stale.has_moved, cluster.nodes)):
         complain(cluster.name, f"restarting {_names(moved)}, since the cluster's directory has moved")
-        _end(moved, output)
+        _stop_nodes(moved, output)
     read_is_linearizable = not has_faults(cluster, output)
     check_ports(node for node in cluster.nodes if node.state == "stopped")
     if is_new or all(node.state == "stopped" for node in cluster.nodes):
@@ -65,7 +64,7 @@ def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
             launch(cluster, node, os.environ)
         elif node.state == "paused":
             node.signal(signal.SIGCONT)
-            _say(output, f"resuming {node.name}")
+            _print(output, f"resuming {node.name}")
     wait_until_serving(cluster, cluster.nodes, linearizable=read_is_linearizable)
     status(cluster, output)
 
@@ -141,18 +140,18 @@ def restore(
 
     _plan(cluster, size)
     summary, revision = restore_nodes(
-        cluster, backup, bump_revision, lambda warning: _say(output, f"warning: {warning}")
+        cluster, backup, bump_revision, lambda warning: _print(output, f"warning: {warning}")
     )
     cluster.save()
-    _say(output, f"restored {backup}: revision {revision}")
+    _print(output, f"restored {backup}: revision {revision}")
     if not summary.is_from_etcd:
-        _say(output, backup_recovery(summary).report)
+        _print(output, backup_recovery(summary).report)
     for warning in summary.warnings:
-        _say(output, f"warning: {warning}")
+        _print(output, f"warning: {warning}")
     start(cluster, output)
     if may_have_key(cluster.nodes[0], FORMAT):
         tx = f"{_client(cluster)} tx"
-        _say(
+        _print(
             output,
             f"Its distributed transactions wait for `{tx} resume`. `{tx} list --stuck 1s` shows what would "
             "resume. Never resume them in a copy of a cluster that still runs",
@@ -183,7 +182,7 @@ def status(cluster: Cluster, output: Output) -> int:
         )
     else:
         for cells in (_HEADER, *rows):
-            _say(output, _ROW.format(*("-" if cell is None else cell for cell in cells)))
+            _print(output, _ROW.format(*("-" if cell is None else cell for cell in cells)))
     warn_if_stale(cluster)
     return int(len(running) < len(processes))
 
@@ -209,26 +208,26 @@ def _names(nodes: Sequence[Node]) -> str:
 
 def stop(cluster: Cluster, output: Output, node: Node | None = None) -> None:
     """Stop one node or all of them, cleanly if possible."""
-    _end(cluster.nodes if node is None else [node], output)
-    _say(output, "stopped" if node is None else f"{node.name} is stopped")
+    _stop_nodes(cluster.nodes if node is None else [node], output)
+    _print(output, "stopped" if node is None else f"{node.name} is stopped")
 
 
-def _end(nodes: Sequence[Node], output: Output) -> None:
+def _stop_nodes(nodes: Sequence[Node], output: Output) -> None:
     """Stop those of the nodes that run, and say nothing if all goes well."""
     # Signal all nodes before waiting for any, or a leader that stops last would lose its followers first.
-    told = [one for one in nodes if one.signal(signal.SIGTERM)]
-    for one in told:
+    signalled = [one for one in nodes if one.signal(signal.SIGTERM)]
+    for one in signalled:
         one.signal(signal.SIGCONT)
-    for one in told:
-        _await_end(one, output)
+    for one in signalled:
+        _await_exit(one, output)
 
 
-def _await_end(node: Node, output: Output) -> None:
+def _await_exit(node: Node, output: Output) -> None:
     """Wait for a node that got SIGTERM. It gets no second one, which would make it exit without cleaning
     up."""
     if not node.wait_for("stopped", STOP_S):
         node.signal(signal.SIGKILL)
-        _say(output, f"{node.name} did not stop within {STOP_S:g} s: killed")
+        _print(output, f"{node.name} did not stop within {STOP_S:g} s: killed")
         _await_kill(node)
 
 
@@ -243,13 +242,13 @@ def send(output: Output, node: Node, number: int, expected: State) -> None:
         raise ClusterError(f"{node.name} is not running")
     if not node.wait_for(expected, STOP_S):
         raise ClusterError(f"{node.name} is {node.state}, not {expected}, after {STOP_S:g} s")
-    _say(output, f"{node.name} is {expected}")
+    _print(output, f"{node.name} is {expected}")
 
 
 def restart(cluster: Cluster, output: Output, node: Node) -> None:
     from quorumlog_cli.cluster.members import voters
 
-    _end([node], output)
+    _stop_nodes([node], output)
     check_ports([node])
     launch(cluster, node, os.environ)
     wait_until_serving(cluster, [node], linearizable=False)
@@ -257,13 +256,13 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
     running = sum(one.state == "running" for one in voting)
     has_majority = 2 * running > len(voting)
     if not has_majority:
-        _say(
+        _print(
             output,
             f"{running} of {len(voting)} nodes run, less than a majority: waiting for serializable reads "
             "only",
         )
     wait_until_serving(cluster, [node], linearizable=has_majority and not has_faults(cluster, output))
-    _say(output, f"{node.name} serves at {node.client_url}")
+    _print(output, f"{node.name} serves at {node.client_url}")
 
 
 def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
@@ -305,12 +304,12 @@ def remove(cluster: Cluster, output: Output, node: Node) -> None:
     member = member_of(cluster, node)
     if member is not None:  # None if an earlier call was killed after removing it
         request(cluster, lambda client: client.member_remove(member), f"{node.name} was not removed")
-    _end([node], output)  # most removed nodes exit by themselves as soon as they learn of it
+    _stop_nodes([node], output)  # most removed nodes exit by themselves as soon as they learn of it
     check_unused(node)
     cluster.leaves(node.number)
     _remove(node.data_dir)
     node.pid_file.unlink(missing_ok=True)
-    _say(output, f"{node.name} is removed; its log is in {node.log}")
+    _print(output, f"{node.name} is removed; its log is in {node.log}")
 
 
 def replace(cluster: Cluster, output: Output, node: Node) -> None:
@@ -323,7 +322,7 @@ def replace(cluster: Cluster, output: Output, node: Node) -> None:
             f"no member is at {node.peer_url}: {cluster.program} remove {node.number}, then add"
         )
     was_stopped = node.state == "stopped"
-    _end([node], output)
+    _stop_nodes([node], output)
     check_unused(node)
     check_ports([node])
     try:
@@ -360,7 +359,7 @@ def wipe(cluster: Cluster, output: Output, node: Node | None = None) -> None:
     (cluster.directory / "cluster").unlink()
     if not any(cluster.directory.iterdir()):  # other files in it are not ours
         cluster.directory.rmdir()
-    _say(output, "wiped")
+    _print(output, "wiped")
 
 
 def _wipe_node(cluster: Cluster, output: Output, node: Node) -> None:
@@ -368,15 +367,15 @@ def _wipe_node(cluster: Cluster, output: Output, node: Node) -> None:
         raise ClusterError(f"{node.name} is running: stop it first ({cluster.program} stop {node.number})")
     check_unused(node)
     _remove(node.home)
-    _say(
+    _print(
         output,
         f"the data of {node.name} is gone; the others know that and will not take it back under its old "
         "identity",
     )
-    _say(output, f"(to have a new member in its place: {cluster.program} replace {node.number})")
+    _print(output, f"(to have a new member in its place: {cluster.program} replace {node.number})")
 
 
-def _say(output: Output, text: str) -> None:
+def _print(output: Output, text: str) -> None:
     """Print at once: a command may take a while."""
     output.line(text)
     output.flush()
@@ -391,7 +390,7 @@ def has_faults(cluster: Cluster, output: Output) -> bool:
     """Say so if a running node has faults. Linearizable reads may then be slow or impossible."""
     if all(links == "none" for links in faults.active(cluster).values()):
         return False
-    _say(
+    _print(
         output,
         f"network faults are active ({cluster.program} faults), and a node that starts has none of its own: "
         "waiting for serializable reads only",

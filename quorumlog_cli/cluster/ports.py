@@ -17,9 +17,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from quorumlog_cli.cluster.listening import is_listening
 from quorumlog_cli.cluster.node import ClusterError, Node
-from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE
+from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARIABLE, is_listening
 
 COMMAND_CHARACTERS_MAX: Final = 150
 
@@ -29,7 +28,7 @@ RANGE: Final = range(10_000, 32_000)
 
 
 def check_ports(nodes: Iterable[Node]) -> None:
-    """Raises ClusterError if another process listens at a port that one of the nodes needs."""
+    """Check that no other process listens at a port of these nodes. Raises ClusterError."""
     for node in nodes:
         for port, variable in (
             (node.client_port, PORT_VARIABLE),

@@ -36,7 +36,7 @@ class NotServing(NamedTuple):
 
 
 def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[int, Serving | NotServing]:
-    """Like `ask_all`, for a caller without an event loop."""
+    """Run `ask_all` for a caller without an event loop."""
     return asyncio.run(ask_all(nodes, timeout_s, linearizable=linearizable))
 
 
@@ -53,7 +53,7 @@ async def ask_all(
 
 
 async def ask_node(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
-    """Like `ask_all`, for one node. `deadline` is a value of `time.monotonic`."""
+    """Read from one node until it answers, or until `deadline`, a value of `time.monotonic`."""
     reason = "its process has ended"
     while node.state != "stopped":
         attempt_s = min(ATTEMPT_S_MAX, max(RETRY_INTERVAL_S, deadline - time.monotonic()))
@@ -96,7 +96,7 @@ def _ask_without_login(node: Node, linearizable: bool) -> Serving | NotServing:
 
 
 def lacks_compiled_modules(node: Node) -> bool:
-    """Return whether a node reports that. No answer counts as no."""
+    """Return whether a node reports missing compiled modules; False if it does not respond."""
     try:
         return bool(_metrics(node).get(MISSING_METRIC))
     except (OSError, HTTPException):
@@ -129,7 +129,7 @@ def _role(is_learner: bool, is_leader: bool, has_leader: bool) -> str:
 
 
 def leader(nodes: Sequence[Node]) -> Node:
-    """Like `find_leader`, for a caller without an event loop."""
+    """Run `find_leader` for a caller without an event loop."""
     return asyncio.run(find_leader(nodes))
 
 

@@ -1,6 +1,7 @@
-"""The file `cluster`: the ports of a local cluster, and which nodes it has.
+"""Where a local cluster is, which nodes it has, and what users call them.
 
-It outlives an upgrade, so its format must not change.
+The environment chooses the directory. The file `cluster` in it has the ports and the nodes. That file
+outlives an upgrade, so its format must not change.
 """
 
 from __future__ import annotations
@@ -10,17 +11,63 @@ import fcntl
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog_cli.cluster.node import POLL_S, ClusterError, Node
-from quorumlog_cli.cluster.numbering import FIRST_PORT, PORTS_PER_NODE, usual_coordinator_port
-from quorumlog_cli.cluster.settings import Settings
+from quorumlog_cli.cluster.numbering import (
+    COORDINATOR_PORT_VARIABLE,
+    FIRST_PORT,
+    PORT_VARIABLE,
+    PORTS_PER_NODE,
+    chosen_port,
+    usual_coordinator_port,
+)
+from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.login import Credentials
+from quorumlog_server.environment import given, plain_setting, unexpanded_directory
+from quorumlog_server.source_tree import SOURCE_TREE
 
+PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
+"""The command that reports tell their readers to type."""
 LOCK_S: Final = 120
+
+
+class Settings(NamedTuple):
+    directory: Path
+    port: int | None = None
+    """The first client port, if the user chose one."""
+    coordinator_port: int | None = None
+    program: str = "quorumlog cluster"
+    """The command as the user typed it, for hints in messages."""
+    warnings: tuple[str, ...] = ()
+
+
+def settings_of(environ: Mapping[str, str], program: str) -> Settings:
+    """Read the settings from the environment. Raises UsageError."""
+    directory = plain_setting(environ, "QUORUMLOG_CLUSTER_DIR")
+    return Settings(
+        Path(os.path.abspath(directory)) if directory else default_directory(environ),
+        chosen_port(environ, PORT_VARIABLE),
+        chosen_port(environ, COORDINATOR_PORT_VARIABLE),
+        program,
+        tuple(unexpanded_directory("QUORUMLOG_CLUSTER_DIR", directory or "")),
+    )
+
+
+def default_directory(environ: Mapping[str, str], source_tree: Path | None = SOURCE_TREE) -> Path:
+    """Return `.cluster` in a source tree, as cluster.sh does, and otherwise a directory of the user's.
+    Raises UsageError if the user has no home."""
+    if source_tree is not None:
+        return source_tree / ".cluster"
+    state = given(environ, "XDG_STATE_HOME")
+    if state is None or not os.path.isabs(state):  # the XDG specification ignores relative paths
+        state = os.path.expanduser("~/.local/state")
+    if not os.path.isabs(state):
+        raise UsageError("there is no home directory: choose a directory with QUORUMLOG_CLUSTER_DIR")
+    return Path(state, "quorumlog", "cluster")
 
 
 @dataclass(slots=True)
@@ -105,7 +152,7 @@ def load(settings: Settings) -> Cluster:
 
 
 def parse(text: str, settings: Settings) -> Cluster:
-    """Raises ClusterError."""
+    """Parse the file `cluster`. Raises ClusterError."""
     found = dict(line.partition("=")[::2] for line in text.splitlines())
     path = settings.directory / "cluster"
     size, port, token = (found.get(name, "") for name in ("size", "port", "token"))
@@ -165,10 +212,11 @@ def _try_lock(handle: int) -> bool:
 
 
 def check_unused(node: Node) -> None:
-    """Raises ClusterError if a process without a pid file uses the data of this node.
+    """Check that no process without a pid file uses the node's data. Raises ClusterError.
 
     Such a process is left if a command is killed, or the disk is full, after the node has started and before
-    its pid file is written."""
+    its pid file is written.
+    """
     try:
         with (node.data_dir / "LOCK").open("rb") as lock:
             if _try_lock(lock.fileno()):
@@ -183,3 +231,57 @@ def check_unused(node: Node) -> None:
 
 def _words(numbers: Iterable[int]) -> str:
     return " ".join(map(str, numbers))
+
+
+def node_called(text: str, cluster: Cluster) -> Node:
+    """Return the node for "2", "n2" or "leader". Raises UsageError, and ClusterError if nobody leads."""
+    word = text.strip().lower()
+    if word == "leader":
+        from quorumlog_cli.cluster.probe import leader  # imported late: it loads the client
+
+        return leader(cluster.nodes)
+    for node in cluster.nodes:
+        if word in (node.name, str(node.number)):
+            return node
+    raise UsageError(no_such_node(text, cluster))
+
+
+def no_such_node(text: str, cluster: Cluster) -> str:
+    """Return the error message for a name that matches no node."""
+    nodes = "nodes" if len(cluster.numbers) > 1 else "only node"
+    return f"no node {text!r}: this cluster has {nodes} {numbers(cluster)}"
+
+
+def numbers(cluster: Cluster) -> str:
+    """Return "1 to 3" or "2, 3, 4"."""
+    if len(cluster.numbers) > 1 and cluster.numbers == list(range(1, len(cluster.numbers) + 1)):
+        return f"1 to {len(cluster.numbers)}"
+    return ", ".join(map(str, cluster.numbers))
+
+
+def cluster_at(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> Cluster | None:
+    """Return the local cluster if it has a running node, and if one of `endpoints` is or was its own.
+
+    A stopped cluster does not count: it leaves its record behind, and its ports may belong to another store
+    by now.
+    """
+    try:
+        cluster = load(settings_of(environ, PROGRAM))
+    except (ClusterError, UsageError, OSError):  # `quorumlog cluster status` explains it
+        return None
+    own = {cluster.node(number).endpoint for number in (*cluster.numbers, *cluster.gone)}
+    if own.isdisjoint(_numeric(endpoints)) or all(node.state == "stopped" for node in cluster.nodes):
+        return None
+    return cluster
+
+
+def other_local_nodes(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> list[str]:
+    """Return the endpoints of the local cluster's other running nodes, if one of `endpoints` belongs to
+    it."""
+    cluster = cluster_at(endpoints, environ)
+    running = [node.endpoint for node in cluster.nodes if node.state == "running"] if cluster else []
+    return [endpoint for endpoint in running if endpoint not in _numeric(endpoints)]
+
+
+def _numeric(endpoints: Collection[str]) -> set[str]:
+    return {endpoint.replace("localhost:", "127.0.0.1:") for endpoint in endpoints}

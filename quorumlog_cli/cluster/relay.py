@@ -13,7 +13,7 @@ from ngrpc.sockets.forks import close_socket_on_fork
 
 
 class Splice:
-    """A client's connection to the relay (`near`), and the relay's connection to the target (`far`)."""
+    """A relayed connection: the client's to the relay (`near`), and the relay's to the target (`far`)."""
 
     def __init__(self, near: asyncio.StreamWriter, far: asyncio.StreamWriter) -> None:
         self.near = near
@@ -33,7 +33,7 @@ class Relay:
     def __init__(
         self, target_port: int, *, target_host: str = "127.0.0.1", bound: socket.socket | None = None
     ) -> None:
-        """`bound`: a bound socket to listen on, which the relay closes."""
+        """Prepare to listen on `bound`, which the relay closes, or else on a free port."""
         self._target = target_host, target_port
         self._bound = bound
         self.port = 0
@@ -41,14 +41,14 @@ class Relay:
         self.splices: set[Splice] = set()
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_over = False
+        self._is_closed = False
 
     async def __aenter__(self) -> Relay:
         await self.listen()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._is_over = True
+        self._is_closed = True
         self.close()
         for task in self._tasks:
             task.cancel()
@@ -72,7 +72,8 @@ class Relay:
             self._server = None
 
     async def stop_listening(self) -> None:
-        """Like `close`, for use while clients connect: asyncio would leak a socket that it is accepting."""
+        """Refuse new connections while clients may be connecting. `close` would leak a socket being
+        accepted."""
         if self._server is not None:
             asyncio.get_running_loop().remove_reader(self._server.sockets[0].fileno())
             await asyncio.sleep(0)
@@ -92,7 +93,7 @@ class Relay:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Not a coroutine: its task must be known before it starts.
-        if self._is_over:
+        if self._is_closed:
             writer.transport.abort()
             return
         close_socket_on_fork(writer.get_extra_info("socket"), owner=writer)

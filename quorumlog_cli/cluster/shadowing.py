@@ -31,9 +31,9 @@ def without_shadowing_paths(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_client_is_importable() -> None:
-    """Raises ClusterError if another module has the name of a package that the store's client consists of."""
+    """Check that no module shadows a package of the store's client. Raises ClusterError."""
     for name in CLIENT_PACKAGES:
-        if file := _foreign_file(find_spec(name)):
+        if file := _shadowing_file(find_spec(name)):
             raise ClusterError(
                 f"{file} shadows quorumlog's package {name}, which the test cluster and its clients need. "
                 "Rename it, or move it into a package of your application"
@@ -41,10 +41,10 @@ def check_client_is_importable() -> None:
 
 
 def _shadows(path: str) -> bool:
-    return any(_foreign_file(PathFinder.find_spec(name, [path])) for name in SERVER_PACKAGES)
+    return any(_shadowing_file(PathFinder.find_spec(name, [path])) for name in SERVER_PACKAGES)
 
 
-def _foreign_file(spec: ModuleSpec | None) -> str | None:
+def _shadowing_file(spec: ModuleSpec | None) -> str | None:
     """Return the file of a module, unless it is a package of some copy of quorumlog. A directory without
     `__init__.py` has no file, and shadows nothing."""
     if spec is None or spec.origin is None:

@@ -9,7 +9,6 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Final
 
 from ngrpc.sockets.forks import close_socket_on_fork
@@ -47,7 +46,7 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, timeou
 
 
 class Nodes:
-    """`size` nodes with their files under `directory`, numbered from 0. The context manager ends them."""
+    """The node processes of a temporary cluster, indexed from 0. Leaving the context kills them."""
 
     def __init__(self, directory: Path, size: int) -> None:
         port, self._claim = claim_port_block()
@@ -61,9 +60,7 @@ class Nodes:
     def __enter__(self) -> Nodes:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if os.getpid() != self._creator:  # a forked child gets here when it exits
             return
         for process in self._processes.values():

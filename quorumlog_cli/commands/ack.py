@@ -230,11 +230,11 @@ async def _is_met(client: Client, settings: AckSettings) -> bool | None:
     until_s = loop.time() + MET_WAIT_S
     first: AckStatus | None = None
     while True:
-        heard, _errors = await _ask_all(client, timeout_s=MET_WAIT_S)
-        known = {e: a for e, a in heard.items() if a.leader and a.settings == settings}
+        statuses, _errors = await _ask_all(client, timeout_s=MET_WAIT_S)
+        known = {e: a for e, a in statuses.items() if a.leader and a.settings == settings}
         is_met = None
         if known:
-            status = _best(known)
+            status = _most_recent(known)
             first = first or status
             is_met = bool(_is_met_now(status)) and (
                 status.is_met or _have_reached(status, first.commit_index)
@@ -281,8 +281,8 @@ def run_labels(args: argparse.Namespace) -> Exit:
     async def action(client: Client, output: Output) -> None:
         member_id = await find_member(client, args.member)
         if is_change:
-            await client.ack_set_labels(member_id, given)
-            labels = given
+            await client.ack_set_labels(member_id, new_labels)
+            labels = new_labels
         else:
             labels = await _labels_of(client, member_id)
         output.result(
@@ -290,21 +290,21 @@ def run_labels(args: argparse.Namespace) -> Exit:
             json={"ID": member_id, "labels": dict(labels)},
         )
 
-    given = tuple(label for argument in args.labels for label in argument)
-    if args.none and given:
+    new_labels = tuple(label for argument in args.labels for label in argument)
+    if args.none and new_labels:
         raise UsageError("--none and NAME=VALUE exclude each other")
-    if len(dict(given)) < len(given):
+    if len(dict(new_labels)) < len(new_labels):
         raise UsageError("a label is given twice")
-    is_change = bool(args.none or given)
+    is_change = bool(args.none or new_labels)
     return run(args, action, is_write=is_change)
 
 
 async def _labels_of(client: Client, member_id: int) -> tuple[tuple[str, str], ...]:
-    """Raises UsageError, ClientError."""
-    heard, errors = await _ask_all(client)
-    if not heard:
+    """Return the labels of a member. Raises UsageError, ClientError."""
+    statuses, errors = await _ask_all(client)
+    if not statuses:
         raise errors[0]
-    for member in _best(heard).members:
+    for member in _most_recent(statuses).members:
         if member.member_id == member_id:
             return member.labels
     raise UsageError(f"no member has the id {member_id:x}")
@@ -314,24 +314,24 @@ async def _labels_of(client: Client, member_id: int) -> tuple[tuple[str, str], .
 async def run_confirm(args: argparse.Namespace, client: Client, output: Output) -> Exit:
     from kvstore.client import LeaderAck
 
-    fate = await client.confirm_write(LeaderAck(args.term, args.index))
-    output.result(fate, json={"term": args.term, "index": args.index, "fate": fate})
-    return Exit.OK if fate == "committed" else Exit.NEGATIVE
+    outcome = await client.confirm_write(LeaderAck(args.term, args.index))
+    output.result(outcome, json={"term": args.term, "index": args.index, "fate": outcome})
+    return Exit.OK if outcome == "committed" else Exit.NEGATIVE
 
 
 @with_client(is_write=False, default_output="table")
 async def run_show(args: argparse.Namespace, client: Client, output: Output) -> Exit:
-    heard, silent = await _ask_all(client)
-    if not heard:
+    statuses, silent = await _ask_all(client)
+    if not statuses:
         raise silent[0]
-    best = _best(heard)
+    best = _most_recent(statuses)
     if output.is_json:
-        output.json({**_status_json(best), "counters": {e: dict(a.counters) for e, a in heard.items()}})
+        output.json({**_status_json(best), "counters": {e: dict(a.counters) for e, a in statuses.items()}})
     else:
         _print_status(output, best)
-        _print_counters(output, heard)
+        _print_counters(output, statuses)
     if silent:
-        count_all = len(silent) + len(heard)
+        count_all = len(silent) + len(statuses)
         complain("quorumlog ack show", f"{len(silent)} of {count_all} endpoints did not answer")
         return Exit.UNAVAILABLE
     leaderless = await _leaderless(client)
@@ -348,8 +348,8 @@ async def _ask_all(
     from kvstore.client import ClientError
 
     answers = await client.ack_status_all(timeout_s=timeout_s)
-    heard = {e: a for e, a in answers.items() if not isinstance(a, ClientError)}
-    return heard, [error for error in answers.values() if isinstance(error, ClientError)]
+    statuses = {e: a for e, a in answers.items() if not isinstance(a, ClientError)}
+    return statuses, [error for error in answers.values() if isinstance(error, ClientError)]
 
 
 async def _leaderless(client: Client) -> list[str]:
@@ -361,7 +361,7 @@ async def _leaderless(client: Client) -> list[str]:
     return [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
 
 
-def _best(answers: Mapping[str, AckStatus]) -> AckStatus:
+def _most_recent(answers: Mapping[str, AckStatus]) -> AckStatus:
     """Return the leader's own answer, or else the most recent view of the leader's state."""
     return max(
         answers.values(),
@@ -422,8 +422,8 @@ def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
 def _print_counters(output: Output, answers: Mapping[str, AckStatus]) -> None:
     """Print a column for each endpoint: each counts the writes of its own clients. Omit counters that are
     zero."""
-    there = {name for answer in answers.values() for name, value in answer.counters.items() if value}
-    names = sorted(there, key=_by_numbers)
+    nonzero = {name for answer in answers.values() for name, value in answer.counters.items() if value}
+    names = sorted(nonzero, key=_natural_order)
     if not names:
         return
     output.line("")
@@ -431,7 +431,7 @@ def _print_counters(output: Output, answers: Mapping[str, AckStatus]) -> None:
     output.rows(("COUNTER", *answers), rows)
 
 
-def _by_numbers(name: str) -> list[tuple[str, int]]:
+def _natural_order(name: str) -> list[tuple[str, int]]:
     """Return a sort key that puts le_2ms before le_10ms."""
     return [(text, int(number or 0)) for text, number in re.findall(r"(\D*)(\d*)", name)]
 
@@ -450,7 +450,7 @@ def _policy_text(settings: AckSettings) -> str:
 
 
 def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> Iterator[str]:
-    """Say in sentences what a policy does to a write."""
+    """Describe in sentences what a policy does to a write."""
     if not settings.is_on:
         yield "The ack policy is off. Each write waits only for a majority."
         return

@@ -1,4 +1,4 @@
-"""A backup that the user named: opens and verifies it, and says what is wrong with it."""
+"""Opens and verifies a backup file that the user has named."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def open_backup(path: str) -> BinaryIO:
 
 
 def _is_locked(file: BinaryIO) -> bool:
-    """etcd holds an exclusive lock on its database. The shared one that this takes keeps it from starting."""
+    """Return whether etcd has locked its database. If not, take a shared lock so that it cannot start."""
     try:
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError as error:  # other errors come from a file system without locks
@@ -44,13 +44,13 @@ def check_backup(path: str, *, skip_hash_check: bool = False) -> tuple[SnapshotS
     """Verify a whole backup. Return its summary and the number of live keys. Raises UsageError."""
     with open_backup(path) as file:
         try:
-            return read_through(file, path, skip_hash_check=skip_hash_check)
+            return verify_backup(file, path, skip_hash_check=skip_hash_check)
         except OSError as error:
             raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
 
 
-def read_through(file: BinaryIO, name: str, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary, int]:
-    """Like `check_backup`, for an open file. Raises UsageError, OSError."""
+def verify_backup(file: BinaryIO, name: str, *, skip_hash_check: bool = False) -> tuple[SnapshotSummary, int]:
+    """Verify an open backup. Return its summary and the number of live keys. Raises UsageError, OSError."""
     from kvstore.mvcc.keys import LATEST
     from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.snapshots.formats import open_reader

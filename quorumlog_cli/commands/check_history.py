@@ -56,7 +56,7 @@ exit status:
   6  checked, but the output could not be written
 """
 
-_FAULTS_SHOWN: Final = 3
+_VIOLATIONS_SHOWN: Final = 3
 _OPERATIONS_SHOWN: Final = 8
 _STATUSES: Final = {"correct": Exit.OK, "wrong": Exit.REFUSED, "not decided": Exit.UNKNOWN}
 
@@ -105,9 +105,9 @@ def run_check(args: argparse.Namespace) -> Exit:
         history = _read_history(args.file, progress)
         evidence = _evidence(args, progress)
         if args.endpoints is not None:
-            asked = _ask_members(args, evidence, progress)
-            if asked != Exit.OK:
-                return asked
+            status = _ask_members(args, evidence, progress)
+            if status != Exit.OK:
+                return status
         report = _check(args, history, evidence, progress)
     drawn = _draw(args, report)
 
@@ -130,7 +130,7 @@ def _check(args: argparse.Namespace, history: History, evidence: Evidence, progr
             evidence,
             with_wgl=args.wgl,
             steps_max=STEPS_MAX if args.steps_max is None else args.steps_max,
-            progress=progress.tell,
+            progress=progress.update,
         )
     except ValueError as error:
         raise UsageError(f"{args.file} is not a valid history: {error}") from None
@@ -159,16 +159,16 @@ def _refuse_to_overwrite(args: argparse.Namespace) -> None:
 def _read_history(path: str, progress: Progress) -> History:
     from kvstore.checking.history_file import HistoryUnreadable, read_history
 
-    def told(lines: int) -> None:
-        progress.tell(f"reading: {lines} lines")
+    def on_progress(lines: int) -> None:
+        progress.update(f"reading: {lines} lines")
 
     try:
         if path == "-":
             if sys.stdin is None:
                 raise UsageError("standard input is closed")
-            return read_history(sys.stdin.buffer, "standard input", progress=told)
+            return read_history(sys.stdin.buffer, "standard input", progress=on_progress)
         with open(path, "rb") as file:
-            return read_history(file, path, progress=told)
+            return read_history(file, path, progress=on_progress)
     except HistoryUnreadable as error:
         raise UsageError(str(error)) from None
     except OSError as error:
@@ -194,7 +194,7 @@ def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
     members = []
     configurations: set[frozenset[int]] = set()
     for path in args.log:
-        progress.tell(f"reading the log in {path}")
+        progress.update(f"reading the log in {path}")
         if not os.path.isdir(path):
             raise UsageError(f"{path} is not a directory")
         found = inspect_directory(os.path.abspath(path))
@@ -229,15 +229,15 @@ def _ask_members(args: argparse.Namespace, evidence: Evidence, progress: Progres
         states: list[State] = []
         hashes: list[NodeHash] = []
         for endpoint in client.endpoints:
-            progress.tell(f"asking {endpoint}")
+            progress.update(f"asking {endpoint}")
             states.append(await _state_of(client.elsewhere(endpoint), revision, args.timeout))
             hashes.append(await _hash_of(client, endpoint, revision))
         evidence.states = [*evidence.states, *states]
         evidence.hashes = hashes
 
-    asked = run(args, action, is_write=False)
+    status = run(args, action, is_write=False)
     # 1 would mean the verdict "wrong". A member refuses if it lags or has compacted: nothing was checked.
-    return Exit.UNAVAILABLE if asked == Exit.REFUSED else asked
+    return Exit.UNAVAILABLE if status == Exit.REFUSED else status
 
 
 async def _state_of(member: Client, revision: int, timeout_s: float) -> State:
@@ -306,11 +306,11 @@ def _print(output: Output, report: Report, *, has_picture: bool) -> None:
         ("CHECK", "OUTCOME", "OF"),
         [(check.name, check.status, shown(check.text)) for check in report.checks],
     )
-    for violation in report.violations[:_FAULTS_SHOWN]:
+    for violation in report.violations[:_VIOLATIONS_SHOWN]:
         output.line("")
-        _print_fault(output, report, violation)
-    if len(report.violations) > _FAULTS_SHOWN:
-        output.line(f"... and {len(report.violations) - _FAULTS_SHOWN} more (-o json has all)")
+        _print_violation(output, report, violation)
+    if len(report.violations) > _VIOLATIONS_SHOWN:
+        output.line(f"... and {len(report.violations) - _VIOLATIONS_SHOWN} more (-o json has all)")
     if report.hint:
         output.line("")
         output.line(report.hint)
@@ -319,7 +319,7 @@ def _print(output: Output, report: Report, *, has_picture: bool) -> None:
         output.line("(--html FILE draws the history, with these calls marked)")
 
 
-def _print_fault(output: Output, report: Report, violation: Violation) -> None:
+def _print_violation(output: Output, report: Report, violation: Violation) -> None:
     from kvstore.checking.describe import operation_text, shown
 
     output.line(f"{violation.kind}: {shown(violation.text)}")

@@ -12,11 +12,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from quorumlog_cli.cluster import faults, operations
-from quorumlog_cli.cluster.names import node_called, numbers
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.numbering import SIZE_MAX
-from quorumlog_cli.cluster.record import Cluster, load, locked, name_of
-from quorumlog_cli.cluster.settings import Settings, settings_of
+from quorumlog_cli.cluster.record import (
+    Cluster,
+    Settings,
+    load,
+    locked,
+    name_of,
+    node_called,
+    numbers,
+    settings_of,
+)
 from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.console.arguments import count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
@@ -54,13 +61,9 @@ class Command(NamedTuple):
         if not least <= len(given) <= len(parameters) and "..." not in self.usage:
             raise UsageError(f"{name} takes {_IN_WORDS.get(self.usage, self.usage)}")
         return [
-            _READERS.get(parameter.strip("[]"), _text)(word, cluster)
+            read(word, cluster) if (read := _READERS.get(parameter.strip("[]"))) else word
             for parameter, word in zip([*parameters, *[""] * len(given)], given, strict=False)
         ]
-
-
-def _text(word: str, _: Cluster) -> str:
-    return word
 
 
 def _size(word: str, _: Cluster) -> int:

@@ -163,7 +163,7 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
         output.table(("FOLDER", "STATE", "EXPIRES"), rows)
 
 
-def _advice(changes: Sequence[Change]) -> str:
+def _advice(changes: Sequence[Change]) -> str | None:
     """Return what to do next."""
     hosts = [each for each in changes if each.files and each.folder.parent.name == "hosts"]
     if updated := [each.folder for each in hosts if each.state == "updated"]:
@@ -178,7 +178,7 @@ def _advice(changes: Sequence[Change]) -> str:
         return f"these hosts belong to {cluster}. Install each one's folder, as in: {script} root@HOST"
     if not any(each.files for each in changes):
         return "these folders exist, and were left as they are; --renew replaces their certificates"
-    return ""
+    return None
 
 
 def _advice_after_move(host: Host, folder: Path) -> str:

@@ -32,7 +32,7 @@ class Descendants:
     """A program and all its descendants. Start it within the `with` block."""
 
     def __init__(self, variables: Mapping[bytes, bytes]) -> None:
-        """`variables` are added to the program's environment. No other run may have the same."""
+        """Prepare to add `variables` to the program's environment. They must be unique to this run."""
         self._variables = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
         self._others = set(psutil.Process().children(recursive=True))
         """What this process had started before `exec`, such as the `tee` of a shell's redirection."""

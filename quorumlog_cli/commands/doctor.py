@@ -78,21 +78,25 @@ def _directory(args: argparse.Namespace) -> Exit:
 
 @with_client(is_write=False, default_output="table")
 async def _cluster(args: argparse.Namespace, client: Client, output: Output) -> Exit:
-    from quorumlog_cli.cluster.discovery import other_local_nodes
+    from quorumlog_cli.cluster.record import other_local_nodes
     from quorumlog_cli.doctor.cluster import diagnose
     from quorumlog_cli.doctor.examination import examine
     from quorumlog_cli.doctor.tolerance import find_tolerance
 
     tls = tls_context(args)
-    facts = await examine(client, args.timeout, tls)
-    asked = [seen.endpoint for seen in facts.seen]
-    if not facts.members and (others := other_local_nodes(asked)):
+    state = await examine(client, args.timeout, tls)
+    asked = [observed.endpoint for observed in state.observations]
+    if not state.members and (others := other_local_nodes(asked)):
         async with client.elsewhere([*others, *asked]) as wider:
-            facts = await examine(wider, args.timeout, tls)
-    found, tolerance = diagnose(facts), find_tolerance(facts)
-    status = _status(found) if any(seen.status for seen in facts.seen) else Exit.UNAVAILABLE
+            state = await examine(wider, args.timeout, tls)
+    found, tolerance = diagnose(state), find_tolerance(state)
+    status = _status(found) if state.statuses else Exit.UNAVAILABLE
     if args.tolerance:
-        _show_with_tolerance(output, found, tolerance)
+        if output.is_json:
+            output.json({"findings": _as_json(found), "tolerance": asdict(tolerance) if tolerance else None})
+        else:
+            _show(output, found, _WELL)
+            output.text_lines(_remarks(tolerance))
         return status
     _show(output, found, _WELL)
     output.flush()
@@ -136,14 +140,6 @@ def _as_json(found: Sequence[Finding]) -> list[dict[str, object]]:
         }
         for one in found
     ]
-
-
-def _show_with_tolerance(output: Output, found: Sequence[Finding], tolerance: Tolerance | None) -> None:
-    if output.is_json:
-        output.json({"findings": _as_json(found), "tolerance": asdict(tolerance) if tolerance else None})
-        return
-    _show(output, found, _WELL)
-    output.text_lines(_remarks(tolerance))
 
 
 def _show(output: Output, found: Sequence[Finding], otherwise: str) -> None:

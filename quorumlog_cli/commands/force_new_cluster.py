@@ -86,8 +86,8 @@ def run_force(args: argparse.Namespace) -> Exit:
     def show(output: Output) -> None:
         if output.is_json:
             output.json(fields)
-            return
-        output.text_lines(lines)
+        else:
+            output.text_lines(lines)
 
     return print_locally(args, show)
 

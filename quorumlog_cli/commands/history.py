@@ -6,8 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog_cli.commands.kv import bounds, define_range
-from quorumlog_cli.commands.reserved_keys import add_include_reserved_option
-from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.arguments import add_command, add_include_reserved_option
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output, kv_json, print_kvs
 from quorumlog_cli.console.runner import run

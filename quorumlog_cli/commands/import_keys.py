@@ -10,9 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.commands.key_scan import RESPONSE_BYTES_MAX
-from quorumlog_cli.commands.reserved_keys import add_repair_option
 from quorumlog_cli.console.ack_options import describe_unmet
-from quorumlog_cli.console.arguments import add_command, input_name, opened_input, tls_files
+from quorumlog_cli.console.arguments import (
+    add_command,
+    add_repair_option,
+    input_name,
+    opened_input,
+    tls_files,
+)
 from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
 from quorumlog_cli.console.login import user_name
 from quorumlog_cli.console.output import Output, number_of_keys
@@ -123,7 +128,7 @@ def _check(args: argparse.Namespace, spool: Spool) -> tuple[Mapping[int, FileLea
                     reserved += 1
                 else:
                     spool.add(entry._replace(lease=0) if args.drop_leases else entry)
-                progress.tell(f"checking: {spool.count:,} keys")
+                progress.update(f"checking: {spool.count:,} keys")
     except InvalidFile as error:
         raise UsageError(f"nothing was written: {input_name(args.file)}: {error}") from None
     for note in sorted(reader.notes):

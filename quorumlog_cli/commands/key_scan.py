@@ -8,8 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore.key_ranges import EVERY_KEY_FROM, RESERVED_PREFIX, prefix_range
-from quorumlog_cli.commands.reserved_keys import add_include_reserved_option
-from quorumlog_cli.console.arguments import INPUT_BYTES_MAX, count
+from quorumlog_cli.console.arguments import INPUT_BYTES_MAX, add_include_reserved_option, count
 
 if TYPE_CHECKING:
     from kvstore.client import Client, KeyValue

@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from quorumlog_cli.commands.quick_get import quick_get
 from quorumlog_cli.commands.range_delete import preview_delete, report_delete, report_uncounted_delete
-from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
 from quorumlog_cli.console.arguments import (
     add_command,
+    add_repair_option,
     count,
     lease_id,
+    print_spared,
     read_input,
     to_bytes,
     whole_seconds,

@@ -144,7 +144,9 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
 
     async def hold(client: Client, output: Output) -> Exit:
         lock = client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl, timeout_s=args.wait)
-        notice = _say_later(f"quorumlog {args.command}", "waiting: others were first, or no leader answers")
+        notice = _notify_later(
+            f"quorumlog {args.command}", "waiting: others were first, or no leader answers"
+        )
         with Interrupts() as interrupts:
             async with lock as held:
                 notice.cancel()
@@ -160,7 +162,7 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
     return run(args, action, is_write=False)
 
 
-def _say_later(command: str, text: str) -> TimerHandle:
+def _notify_later(command: str, text: str) -> TimerHandle:
     """Print `text` on a terminal after NOTICE_S, unless that is cancelled."""
     import asyncio
 

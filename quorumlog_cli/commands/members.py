@@ -209,7 +209,7 @@ async def run_remove(args: argparse.Namespace, client: Client, output: Output) -
 
     members = (await client.member_list(unstarted_name=args.member)).members
     is_listed = any(member.name == args.member for member in members)
-    member_id = _found_in(members, args.member) if is_listed else _id_in(args.member)
+    member_id = _resolve_member(members, args.member) if is_listed else _parse_id(args.member)
     try:
         result = await client.member_remove(member_id, evicted_name=args.member)
     except RequestRefused as error:
@@ -237,7 +237,7 @@ async def run_promote(args: argparse.Namespace, client: Client, output: Output) 
 @with_client(is_write=False)
 async def run_move_leader(args: argparse.Namespace, client: Client, output: Output) -> None:
     members = (await client.member_list()).members
-    target = _found_in(members, args.member)
+    target = _resolve_member(members, args.member)
     old = await _move(client, members, target)
     output.result(f"leadership moved from {old:x} to {target:x}", json={"from": old, "to": target})
 
@@ -248,8 +248,8 @@ async def _move(client: Client, members: Iterable[Member], target: int) -> int:
     from quorumlog_cli.member_status import ask_endpoints
 
     answers = await ask_endpoints(client)
-    heard = [answer for answer in answers.values() if not isinstance(answer, ClientError)]
-    newest = max(heard, key=lambda answer: (bool(answer.leader), answer.raft_term), default=None)
+    statuses = [answer for answer in answers.values() if not isinstance(answer, ClientError)]
+    newest = max(statuses, key=lambda answer: (bool(answer.leader), answer.raft_term), default=None)
     if newest is None or not newest.leader:
         raise Unavailable("no leader is known to any endpoint", code="UNAVAILABLE")
     leader = newest.leader
@@ -261,19 +261,19 @@ async def _move(client: Client, members: Iterable[Member], target: int) -> int:
     urls = next((member.client_urls for member in members if member.member_id == leader), ())
     if not urls:
         raise Unavailable(f"the leader, {leader:x}, has published no client URL", code="UNAVAILABLE")
-    async with client.elsewhere(urls) as there:
-        await there.move_leader(there.endpoints[0], target)
+    async with client.elsewhere(urls) as leader_client:
+        await leader_client.move_leader(leader_client.endpoints[0], target)
     return leader
 
 
 async def find_member(client: Client, text: str) -> int:
     """Return the id of the member with this name or id. Raises UsageError, ClientError."""
-    return _found_in((await client.member_list(unstarted_name=text)).members, text)
+    return _resolve_member((await client.member_list(unstarted_name=text)).members, text)
 
 
-def _found_in(members: Sequence[Member], text: str) -> int:
+def _resolve_member(members: Sequence[Member], text: str) -> int:
     """Prefer an id to a name. Return an unknown id as it is: the server will refuse it."""
-    member_id = _id_in(text)
+    member_id = _parse_id(text)
     named = [member.member_id for member in members if member.name == text]
     if any(member.member_id == member_id for member in members):
         return member_id
@@ -287,7 +287,7 @@ def _found_in(members: Sequence[Member], text: str) -> int:
     return member_id
 
 
-def _id_in(text: str) -> int:
+def _parse_id(text: str) -> int:
     """Return the id that `text` spells in hexadecimal, or 0."""
     try:
         member_id = int(text, 16) if not text.startswith(("-", "+")) else 0

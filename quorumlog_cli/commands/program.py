@@ -32,8 +32,10 @@ class Interrupts:
         self._loop = task.get_loop()
         self._on_termination: Callable[[], object] = task.cancel
         # A shell's background job ignores SIGINT, and nohup SIGHUP. The program inherits that.
-        heeded = (each for each in (signal.SIGINT, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN)
-        self._numbers = (signal.SIGTERM, *heeded)
+        handled = (
+            each for each in (signal.SIGINT, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN
+        )
+        self._numbers = (signal.SIGTERM, *handled)
         for number in self._numbers:
             self._loop.add_signal_handler(number, task.cancel if number == signal.SIGINT else self._terminate)
         return self

@@ -1,4 +1,4 @@
-"""What `del` says about a range, and what it finds with --dry-run."""
+"""The summary that `del` prints for a range, with the command to undo it, and `del --dry-run`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def report_delete(args: argparse.Namespace, operation: Delete, result: DeleteRes
 
 
 def report_uncounted_delete(args: argparse.Namespace, operation: Delete, error: AppliedWithFault) -> None:
-    """Say what a range delete has done that was applied, but ended in an error, which has no count."""
+    """Describe what a range delete has done that was applied, but ended in an error, which has no count."""
     if not operation.range_end:
         return
     advice = "`quorumlog history` shows the revision to undo"

@@ -24,7 +24,7 @@ from quorumlog_server.log_lines import LineFormatter, log_to_standard_error
 from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
 from quorumlog_server.member.process import EXIT_FATAL, MemberProcess
 from quorumlog_server.settings.flags import ServeConfig, add_options, load
-from raft import ConfigError, CopyOfMember, MemberRemoved, RaftError
+from raft import ConfigError, CopyOfMember, ListenError, MemberRemoved, RaftError
 from raft.internal import InvariantViolation
 
 logger = logging.getLogger("quorumlog.serve")
@@ -107,10 +107,11 @@ def run(args: argparse.Namespace) -> int:
     except CopyOfMember as error:
         _complain(f"{error}. {_copy_help(config)}")
         return EXIT_FATAL
+    except ListenError as error:
+        _complain(f"{error}{_port_help(config, error.address_in_use)}")
+        return EXIT_FATAL
     except (RaftError, StateError, OSError) as error:
-        _complain(
-            f"{error}{_lost_help(config) if _ADD_AGAIN in str(error) else _port_help(config, str(error))}"
-        )
+        _complain(f"{error}{_lost_help(config) if _ADD_AGAIN in str(error) else ''}")
         return EXIT_FATAL
     except InvariantViolation as error:
         logger.critical("an internal invariant was violated", exc_info=error)
@@ -123,15 +124,15 @@ def _complain(text: str) -> None:
     complain("quorumlog serve", with_limit_advice(text))
 
 
-def _port_help(config: ServeConfig, text: str) -> str:
-    """Name the flag that chooses another port, if `text` says that one is taken; otherwise return ""."""
+def _port_help(config: ServeConfig, address: str | None) -> str:
+    """Return a suffix for the error that names the flag for the `address` in use, if there is one."""
     flags = {
         "--listen-client-urls": config.listen_client_urls,
         "--listen-peer-urls": config.listen_peer_urls,
         "--listen-metrics-urls": config.listen_metrics_urls,
     }
     for flag, urls in flags.items():
-        if any(f"{url.partition('//')[2]}: another process" in text for url in urls):
+        if any(url.partition("//")[2] == address for url in urls):
             return f". Choose another port with {flag}"
     return ""
 
@@ -168,7 +169,7 @@ def _removed_help(config: ServeConfig) -> str:
 
 
 def _as_new_member(change: str, config: ServeConfig) -> str:
-    """Say how this machine becomes a new member: by `quorumlog member add` or `replace`."""
+    """Describe how this machine becomes a new member: by `quorumlog member add` or `replace`."""
     urls: Iterable[str] = config.advertise_peer_urls
     if config.peer_tls is not None:
         urls = map(shown_with_tls, urls)

@@ -10,7 +10,7 @@ from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from quorumlog_cli.commands import snapshot_archive
-from quorumlog_cli.commands.backup_file import check_backup, open_backup, read_through
+from quorumlog_cli.commands.backup_file import check_backup, open_backup, verify_backup
 from quorumlog_cli.console.arguments import add_command, add_group, count
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
@@ -341,7 +341,7 @@ def _losses_json(losses: Losses) -> dict[str, object]:
 
 
 def replayed_text(replayed: ReplayedLog) -> str:
-    """Say how much of the log a state includes, and what is uncertain about it."""
+    """Describe how much of the log a state includes, and what is uncertain about it."""
     last = replayed.last_index
     text = f"the log is in it up to entry {last}"
     if replayed.last_term:
@@ -412,14 +412,14 @@ async def _receive_once(client: Client, part: PartFile) -> SnapshotSummary:
                 part.file.flush()
                 verifier.advance(size)
                 rate = size / _MB / max(time.monotonic() - began, 0.001)
-                progress.tell(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")
+                progress.update(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")
         return verifier.finish(size)
 
 
 def _verify(file: BinaryIO) -> SnapshotSummary:
     """Read the written file back. Raises UsageError, OSError."""
     file.flush()
-    return read_through(file, "a file that")[0]
+    return verify_backup(file, "a file that")[0]
 
 
 # status

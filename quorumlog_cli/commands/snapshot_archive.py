@@ -226,10 +226,12 @@ def _find(
     newest = newest_of(archives)
     searched = archives if target != NEWEST else [newest] if newest else []
     surveys = {each: survey_for(each.files, target, on_progress) for each in searched}
-    if able := [each for each in surveys if surveys[each].plan]:
-        if (best := newest_of(able)) and all(each is best or best.has_cluster_of(each) for each in able):
+    if candidates := [each for each in surveys if surveys[each].plan]:
+        if (best := newest_of(candidates)) and all(
+            each is best or best.has_cluster_of(each) for each in candidates
+        ):
             return best, surveys[best]
-        return f"the archives of several clusters have this moment. {_choices(able)}"
+        return f"the archives of several clusters have this moment. {_choices(candidates)}"
     if newest is None:
         return f"{_NO_NEWEST}. {_choices(archives)}"
     survey = surveys[newest]
@@ -242,7 +244,7 @@ def _find(
 
 
 def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str:
-    """Say that `target` cannot be restored, and name the nearest moments that can."""
+    """Report that `target` cannot be restored, and name the nearest moments that can."""
     ends = [moment for span in survey.spans for moment in (span.first, span.last)]
     if target.revision is not None:
         what, wanted, moments = f"revision {target.revision}", target.revision, {m.revision: m for m in ends}

@@ -1,4 +1,4 @@
-"""status: the state of each endpoint."""
+"""status and sessions: the state of each endpoint, and whether the cluster offers exactly-once writes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.console import output as out
-from quorumlog_cli.console.arguments import add_command
+from quorumlog_cli.console.arguments import add_command, add_group
 from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import with_client
@@ -26,13 +26,22 @@ The table also has the storage format. Below it, a line on standard error says w
 Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
 """
 
-_HELP = ": `quorumlog doctor` says what to do"
+_DOCTOR_HINT = ": `quorumlog doctor` says what to do"
 
 _STATUS_EXAMPLES = """\
 examples:
   quorumlog status --endpoints 127.0.0.1:2379,127.0.0.1:2389,127.0.0.1:2399
   quorumlog status --cluster                     all members, not only the endpoints
   quorumlog status -o json
+"""
+_SESSIONS_HELP = """\
+With sessions, the commands and the Python client retry a put, del or txn until their timeout, and it takes
+effect exactly once. Sessions switch on by themselves, as soon as all members support them.
+"""
+
+_SESSIONS_EXAMPLES = """\
+examples:
+  quorumlog sessions status
 """
 
 
@@ -43,6 +52,10 @@ def add_arguments(subparsers: Any) -> None:
     status.add_argument(
         "--cluster", action="store_true", help="ask all members that the endpoints know, like etcdctl"
     )
+    commands = add_group(
+        subparsers, "sessions", "show whether writes are exactly-once", _SESSIONS_HELP, _SESSIONS_EXAMPLES
+    )
+    add_command(commands, "sessions status", run_sessions, "show whether sessions are enabled")
 
 
 @with_client(is_write=False, default_output="table")
@@ -55,7 +68,7 @@ async def run_status(args: argparse.Namespace, client: Client, output: Output) -
         output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
     elif output.is_table:
         _status_table(output, answers)
-        if why := _why_it_leads(answers):
+        if why := _leader_reason(answers):
             output.flush()
             print(printable(why), file=sys.stderr)
     else:
@@ -63,11 +76,13 @@ async def run_status(args: argparse.Namespace, client: Client, output: Output) -
             output.line(", ".join(_status_cells(endpoint, answer)))
     silent = [endpoint for endpoint, answer in answers.items() if isinstance(answer, ClientError)]
     if silent:
-        complain("quorumlog status", f"{len(silent)} of {len(answers)} endpoints did not answer{_HELP}")
+        complain(
+            "quorumlog status", f"{len(silent)} of {len(answers)} endpoints did not answer{_DOCTOR_HINT}"
+        )
         return Exit.UNAVAILABLE
     leaderless = [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
     if leaderless:
-        complain("quorumlog status", f"no leader is known to {', '.join(leaderless)}{_HELP}")
+        complain("quorumlog status", f"no leader is known to {', '.join(leaderless)}{_DOCTOR_HINT}")
         return Exit.UNAVAILABLE
     return Exit.OK
 
@@ -99,14 +114,14 @@ def _status_table(output: Output, answers: Mapping[str, MemberStatus | ClientErr
     output.table(_STATUS_HEADER[:width], [row[:width] for row in rows])
 
 
-def _why_it_leads(answers: Mapping[str, MemberStatus | ClientError]) -> str:
-    """Return a sentence about the newest leader that any endpoint knows, or ""."""
+def _leader_reason(answers: Mapping[str, MemberStatus | ClientError]) -> str | None:
+    """Return a sentence about the newest leader that any endpoint knows, or None."""
     from kvstore.client import MemberStatus
 
-    told = [each for each in answers.values() if isinstance(each, MemberStatus) and each.leader_reason]
-    if not told:
-        return ""
-    newest = max(told, key=lambda each: each.raft_term)
+    statuses = [each for each in answers.values() if isinstance(each, MemberStatus) and each.leader_reason]
+    if not statuses:
+        return None
+    newest = max(statuses, key=lambda each: each.raft_term)
     return f"{newest.leader:x} leads term {newest.raft_term} because {newest.leader_reason}"
 
 
@@ -154,3 +169,11 @@ def _status_entry(endpoint: str, answer: MemberStatus | ClientError) -> dict[str
     if isinstance(answer, ClientError):
         return {"Endpoint": endpoint, "Error": {"code": answer.code, "message": answer.message}}
     return {"Endpoint": endpoint, "Status": out.status_json(answer)}
+
+
+@with_client(is_write=False)
+async def run_sessions(args: argparse.Namespace, client: Client, output: Output) -> None:
+    is_enabled = await client.sessions_enabled()
+    output.result(
+        "sessions are enabled" if is_enabled else "sessions are not enabled", json={"enabled": is_enabled}
+    )

@@ -24,7 +24,7 @@ from quorumlog_cli.console.screen import whole_screen
 
 if TYPE_CHECKING:
     from kvstore.client import Client
-    from quorumlog_cli.doctor.facts import Facts
+    from quorumlog_cli.doctor.observations import ClusterState
 
 _HELP = """\
 Show the members of a cluster, their request rates, the write latency, and whose disk is the slowest. One
@@ -118,7 +118,7 @@ async def _readings(
 
     before, before_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
     if not before.members:
-        raise Unavailable(f"no member answers: {before.seen[0].problem}", code="UNAVAILABLE")
+        raise Unavailable(f"no member answers: {before.observations[0].problem}", code="UNAVAILABLE")
     while True:
         await asyncio.sleep(interval_s)
         try:
@@ -129,55 +129,54 @@ async def _readings(
         before, before_s = now, now_s
 
 
-def compare(before: Facts, now: Facts, passed_s: float, at: datetime) -> Reading:
+def compare(before: ClusterState, now: ClusterState, elapsed_s: float, at: datetime) -> Reading:
     """Return what happened between two samples of a cluster."""
-    old = {seen.status.header.member_id: seen for seen in before.seen if seen.status}
-    names = {member.member_id: member.name or f"{member.member_id:x}" for member in now.members}
-    newest = max((seen.status.raft_applied_index for seen in now.seen if seen.status), default=0)
+    old = {observed.status.header.member_id: observed for observed in before.observations if observed.status}
+    newest = max((status.raft_applied_index for status in now.statuses), default=0)
     members = []
     write_s = None
-    for seen in now.seen:
-        if seen.status is None:
-            members.append(MemberReading(seen.endpoint, "unreachable", notes=(seen.problem,)))
+    for observed in now.observations:
+        if observed.status is None:
+            members.append(MemberReading(observed.endpoint, "unreachable", notes=(observed.problem,)))
             continue
-        member_id = seen.status.header.member_id
-        grown = _growth(old[member_id].metrics, seen.metrics) if member_id in old else {}
-        if seen.status.is_leader:
-            committed_s, applied_s = _mean(grown, _COMMITTED), _mean(grown, _APPLIED)
+        member_id = observed.status.header.member_id
+        deltas = _deltas(old[member_id].metrics, observed.metrics) if member_id in old else {}
+        if observed.status.is_leader:
+            committed_s, applied_s = _mean(deltas, _COMMITTED), _mean(deltas, _APPLIED)
             write_s = None if committed_s is None else committed_s + (applied_s or 0)
         members.append(
             MemberReading(
-                names.get(member_id, seen.endpoint),
-                role(seen.status),
-                requests_per_s=grown[_REQUESTS] / passed_s if _REQUESTS in grown else None,
-                sync_s=_mean(grown, _SYNCS),
-                behind_entries=newest - seen.status.raft_applied_index,
-                size_bytes=seen.status.db_size_bytes,
-                notes=seen.status.errors,
+                now.names.get(member_id, observed.endpoint),
+                role(observed.status),
+                requests_per_s=deltas[_REQUESTS] / elapsed_s if _REQUESTS in deltas else None,
+                sync_s=_mean(deltas, _SYNCS),
+                behind_entries=newest - observed.status.raft_applied_index,
+                size_bytes=observed.status.db_size_bytes,
+                notes=observed.status.errors,
             )
         )
     slowest = max(members, key=lambda member: member.sync_s or 0, default=None)
     return Reading(
         at.isoformat(timespec="seconds"),
-        max(0, _revision(now) - _revision(before)) / passed_s,
+        max(0, _revision(now) - _revision(before)) / elapsed_s,
         write_s,
         slowest.name if slowest and slowest.sync_s else None,
         tuple(sorted(members, key=lambda member: member.name)),
     )
 
 
-def _growth(before: Mapping[str, float], now: Mapping[str, float]) -> Mapping[str, float]:
+def _deltas(before: Mapping[str, float], now: Mapping[str, float]) -> Mapping[str, float]:
     """Return by how much each counter has grown. Those of a process that restarted are left out."""
     return {name: value - before[name] for name, value in now.items() if value >= before.get(name, math.inf)}
 
 
-def _mean(grown: Mapping[str, float], histogram: str) -> float | None:
-    count = grown.get(f"{histogram}_count")
-    return grown[f"{histogram}_sum"] / count if count and f"{histogram}_sum" in grown else None
+def _mean(deltas: Mapping[str, float], histogram: str) -> float | None:
+    count = deltas.get(f"{histogram}_count")
+    return deltas[f"{histogram}_sum"] / count if count and f"{histogram}_sum" in deltas else None
 
 
-def _revision(facts: Facts) -> int:
-    return max((seen.status.header.revision for seen in facts.seen if seen.status), default=0)
+def _revision(state: ClusterState) -> int:
+    return max((status.header.revision for status in state.statuses), default=0)
 
 
 def frame(reading: Reading) -> Iterator[str]:

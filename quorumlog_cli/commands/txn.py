@@ -5,11 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.reserved_keys import add_repair_option, print_spared
 from quorumlog_cli.commands.txn_text import parse_blocks, parse_text
 from quorumlog_cli.console import output as out
 from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
-from quorumlog_cli.console.arguments import add_command, read_input
+from quorumlog_cli.console.arguments import add_command, add_repair_option, print_spared, read_input
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import run

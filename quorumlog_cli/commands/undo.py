@@ -167,7 +167,7 @@ async def _undo(args: argparse.Namespace, client: Client, target: _Target) -> Un
     with Progress() as line:
 
         def progress(stage: str, done: int, total: int) -> None:
-            line.tell(f"{stage}: {done}{f' of {total}' if total else ''} keys")
+            line.update(f"{stage}: {done}{f' of {total}' if total else ''} keys")
 
         return await undo(skip_changed=args.skip_changed, dry_run=args.dry_run, progress=progress)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -46,7 +47,7 @@ _DAMAGED: Final = Exit.REFUSED
 
 _ENTRIES_DEFAULT: Final = 100
 
-_AT_A_START: Final = {
+_AT_STARTUP: Final = {
     "sound": "the member starts with the whole log",
     "torn": "the member copies the torn end, removes it, and starts",
     "recovering": "the member starts without a vote until it has caught up; a cluster of one refuses",
@@ -98,7 +99,7 @@ def run_inspect(args: argparse.Namespace) -> Exit:
             (entry, describe(LogEntry(entry.index, entry.term, entry.kind, data)).text)
             for entry, data in islice(entries, args.limit)
         ]
-        is_cut = next(entries, None) is not None
+        is_truncated = next(entries, None) is not None
     except OSError as error:
         raise UsageError(f"cannot read {args.dir}: {error.strerror or error}") from None
 
@@ -106,14 +107,14 @@ def run_inspect(args: argparse.Namespace) -> Exit:
         if output.is_json:
             fields = _json(found)
             fields["entries"] = [entry._asdict() | {"description": text} for entry, text in shown]
-            fields["more_entries"] = is_cut
+            fields["more_entries"] = is_truncated
             output.json(fields)
             return
         output.properties(_facts(found))
         _print_segments(output, found)
         _print_beginnings(output, found)
         _print_memberships(output, found)
-        _print_entries(output, shown, is_cut)
+        _print_entries(output, shown, is_truncated)
         _print_findings(output, found)
 
     return _status(found, print_locally(args, show, default_output="table"))
@@ -138,8 +139,8 @@ def run_verify(args: argparse.Namespace) -> Exit:
 
 
 def _status(found: Inspection, printed: Exit) -> Exit:
-    is_well = found.verdict.value in ("sound", "torn")
-    return printed if is_well or printed != Exit.OK else _DAMAGED
+    is_sound = found.verdict.value in ("sound", "torn")
+    return printed if is_sound or printed != Exit.OK else _DAMAGED
 
 
 def inspect(path: str) -> Inspection:
@@ -266,11 +267,11 @@ def _print_memberships(output: Output, found: Inspection) -> None:
         )
 
 
-def _ids(ids: Any) -> str:
+def _ids(ids: Iterable[int]) -> str:
     return ",".join(f"{node_id:x}" for node_id in sorted(ids))
 
 
-def _print_entries(output: Output, shown: list[tuple[Any, str]], is_cut: bool) -> None:
+def _print_entries(output: Output, shown: list[tuple[Any, str]], is_truncated: bool) -> None:
     if not shown:
         return
     output.line("")
@@ -291,7 +292,7 @@ def _print_entries(output: Output, shown: list[tuple[Any, str]], is_cut: bool) -
             for entry, description in shown
         ],
     )
-    if is_cut:
+    if is_truncated:
         output.line("... (--from, --to and --limit show others)")
 
 
@@ -303,7 +304,7 @@ def _print_findings(output: Output, found: Inspection) -> None:
         return
     for finding in found.findings:
         output.line(f"{finding.kind}: {finding.text}")
-    output.line(f"at a start: {_AT_A_START[found.verdict.value]}")
+    output.line(f"at a start: {_AT_STARTUP[found.verdict.value]}")
 
 
 # For machines
@@ -315,7 +316,7 @@ def _json(found: Inspection) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "directory": found.path,
         "verdict": found.verdict.value,
-        "at_start": _AT_A_START[found.verdict.value],
+        "at_start": _AT_STARTUP[found.verdict.value],
         "findings": [finding._asdict() for finding in found.findings],
         "in_use_by": found.holder,
         "segments": [

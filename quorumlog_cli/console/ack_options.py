@@ -104,7 +104,7 @@ def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -
 
 
 def describe_unmet(ack: AckReport) -> str:
-    """Say that a request is carried out, but that the ack policy is not known to be met."""
+    """Report that a request is carried out, but that the ack policy is not known to be met."""
     if ack.met == "unknown":
         return "done, but it is unknown whether the ack policy was met"
     labels = "members with the required labels are missing; " if ack.acked >= ack.needed else ""

@@ -124,7 +124,7 @@ class CommandParser(Parser):
         return any(not action.option_strings for action in self._actions)
 
     def _hint_for_words(self, words: Sequence[str]) -> str:
-        """Say where surplus words belong."""
+        """Describe where surplus words belong."""
         if self.takes_program:
             return ": write -- before a program, and quotes around a name with spaces"
         if self._has_positionals:
@@ -433,3 +433,28 @@ def _standard_input() -> BinaryIO:
     if sys.stdin.isatty():
         complain("quorumlog", "reading from the terminal; end with Ctrl-D")
     return sys.stdin.buffer
+
+
+def add_repair_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--repair",
+        action="store_true",
+        help="allow changes to the coordinator's records, the keys that begin with quorumlog/tx/. The member "
+        "logs this. Read `quorumlog manual stuck-transactions` first",
+    )
+
+
+def add_include_reserved_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--include-reserved",
+        action="store_true",
+        help="include the coordinator's records, the keys that begin with quorumlog/tx/",
+    )
+
+
+def print_spared(args: argparse.Namespace, prefix: bytes) -> None:
+    if prefix:
+        complain(
+            f"quorumlog {args.command}",
+            f"note: spared the coordinator's records, the keys that begin with {prefix.decode()}",
+        )

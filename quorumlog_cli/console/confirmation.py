@@ -21,7 +21,7 @@ def check_confirmation(args: argparse.Namespace) -> None:
         raise UsageError("this needs a confirmation, but there is no terminal; --yes confirms it")
 
 
-def tell(warning: Iterable[str]) -> None:
+def print_warning(warning: Iterable[str]) -> None:
     """Print the warning without asking for a confirmation."""
     if sys.stderr is not None:
         print(*map(printable, warning), sep="\n", file=sys.stderr, flush=True)

@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from quorumlog._text.printable import printable
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.environment import ENV_PREFIX, given, plain_setting
 
@@ -138,8 +139,6 @@ def _first_line(path: str) -> str:
 def _prompt(user: str) -> str:
     """Ask on the terminal, so that standard input stays free for a value."""
     from getpass import getpass
-
-    from quorumlog._text.printable import printable
 
     if any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         with suppress(EOFError, UnicodeError):

@@ -17,15 +17,13 @@ def is_same_file(path: str, other: str | int) -> bool:
 
 def is_in_directory(path: str, directory: str) -> bool:
     """Return whether `path` is, or would be, a file below `directory`, or another name of such a file."""
-    whole, above = os.path.realpath(path), os.path.realpath(directory)
-    if whole == above or whole.startswith(os.path.join(above, "")):
+    resolved, root = os.path.realpath(path), os.path.realpath(directory)
+    if resolved == root or resolved.startswith(os.path.join(root, "")):
         return True
     if not os.path.exists(path):
         return False
     return any(
-        is_same_file(path, os.path.join(parent, name))
-        for parent, _, names in os.walk(above)
-        for name in names
+        is_same_file(path, os.path.join(parent, name)) for parent, _, names in os.walk(root) for name in names
     )
 
 
@@ -43,16 +41,16 @@ def write_whole(path: str, data: bytes) -> None:
         with open(target, "wb") as file:
             file.write(data)
         return
-    aside = f"{target}.{os.getpid()}.tmp"
-    with open(aside, "xb") as file:
+    temporary = f"{target}.{os.getpid()}.tmp"
+    with open(temporary, "xb") as file:
         try:
             if mode:
                 # Before the data: a private file must stay private.
-                os.chmod(aside, stat.S_IMODE(mode))
+                os.chmod(temporary, stat.S_IMODE(mode))
             file.write(data)
             file.close()
-            os.replace(aside, target)
+            os.replace(temporary, target)
         except BaseException:
             with contextlib.suppress(OSError):
-                os.unlink(aside)
+                os.unlink(temporary)
             raise

@@ -20,7 +20,7 @@ class Progress:
         self._drawn_s = time.monotonic()
         self._is_drawn = False
 
-    def tell(self, text: str) -> None:
+    def update(self, text: str) -> None:
         if self._is_due():
             self._drawn_s, self._is_drawn = time.monotonic(), True
             print(f"\r\033[K{printable(text)} ", end="", file=sys.stderr, flush=True)
@@ -28,7 +28,9 @@ class Progress:
     def bar(self, stage: str, fraction: float) -> None:
         """Show how much of a stage of the work is done."""
         if self._is_due():
-            self.tell(f"{stage:<10} [{'#' * round(fraction * _BAR_COLUMNS):<{_BAR_COLUMNS}}] {fraction:4.0%}")
+            self.update(
+                f"{stage:<10} [{'#' * round(fraction * _BAR_COLUMNS):<{_BAR_COLUMNS}}] {fraction:4.0%}"
+            )
 
     def _is_due(self) -> bool:
         return self._is_shown and time.monotonic() - self._drawn_s >= _REDRAW_INTERVAL_S

@@ -6,10 +6,13 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 from quorumlog_cli.console.exits import Exit, complain
+
+T = TypeVar("T")
 
 
 def on_interrupt(callback: Callable[[], object]) -> None:
@@ -20,6 +23,14 @@ def on_interrupt(callback: Callable[[], object]) -> None:
     loop = asyncio.get_running_loop()
     for number in _interrupts():
         loop.add_signal_handler(number, callback)
+
+
+async def interruptible(work: Awaitable[T]) -> T:
+    """Await `work`. The same signals cancel the current task, so that it can clean up."""
+    task = asyncio.current_task()
+    assert task is not None
+    on_interrupt(task.cancel)
+    return await work
 
 
 @contextmanager

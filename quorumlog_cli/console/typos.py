@@ -1,4 +1,4 @@
-"""Guesses what a mistyped command was meant to be, also if it has the name that another tool uses."""
+"""Suggests the intended command for a typo, or for the name that another tool uses."""
 
 from __future__ import annotations
 

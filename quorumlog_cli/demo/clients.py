@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import re
 import time
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
@@ -23,8 +24,7 @@ from kvstore.pb.rpc_pb2 import PutResponse
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.record import Answer, Kind, Outcome, Recording, Role, RoleSample
-from quorumlog_cli.history.calls import perform
-from quorumlog_cli.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc, perform
 
 KEYS = 12
 THINK_TIMES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
@@ -95,7 +95,7 @@ class Clients:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def raise_failed(self) -> None:
-        """If a client has failed, raise its error."""
+        """Raise the error of a client that has failed, if any."""
         for task in self._tasks:
             if task.done():
                 task.result()
@@ -204,11 +204,11 @@ async def role_and_term(rpc: Rpc) -> tuple[Role, int]:
 def _classify(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, Outcome]:
     """Return the error that the client got, or "", and the outcome. `trailers` are those of a successful
     write."""
-    if operation.outcome == "ok" and not is_told_applied(operation):
+    if operation.outcome == "ok" and not is_reported_applied(operation):
         is_met = not isinstance(operation.request, Put) or trailers.get(MET_TRAILER, "yes") == "yes"
         return "", "acknowledged" if is_met else "degraded"
     words = operation.error.rpartition(" (applied: ")[0]
-    if is_told_applied(operation):
+    if is_reported_applied(operation):
         # Remove the revision, so that the report groups these errors into one row.
         return re.sub(r"revision \d+", "revision ...", words), "unmet"
     if UNREACHED in words:
@@ -216,15 +216,11 @@ def _classify(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, O
     return words, "refused" if operation.outcome == "fail" else "unknown"
 
 
-def is_told_applied(operation: Operation) -> bool:
+def is_reported_applied(operation: Operation) -> bool:
     """Whether the client got an error which says that the write was done."""
     return operation.error.endswith(" (applied: yes)")
 
 
-def counts(answers: Sequence[Answer], node: str) -> dict[tuple[Kind, Outcome], int]:
+def counts(answers: Sequence[Answer], node: str) -> Counter[tuple[Kind, Outcome]]:
     """Return how often a node's clients got each outcome."""
-    found: dict[tuple[Kind, Outcome], int] = {}
-    for answer in answers:
-        if answer.node == node:
-            found[answer.kind, answer.outcome] = found.get((answer.kind, answer.outcome), 0) + 1
-    return found
+    return Counter((answer.kind, answer.outcome) for answer in answers if answer.node == node)

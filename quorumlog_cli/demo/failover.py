@@ -1,17 +1,14 @@
-"""The leader is killed under load. Who takes over? For how long is no write acknowledged? Is anything
-lost?"""
+"""`demo failover`: kills the leader under load, measures the outage, and checks that no write is lost."""
 
 from __future__ import annotations
 
-from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.record import (
     Figure,
     Recording,
-    Section,
     Span,
     acknowledged_s,
-    by_hand,
     count,
     leaderships,
     longest_gap,
@@ -21,14 +18,12 @@ from quorumlog_cli.demo.screen import Screen
 NODES = ("n1", "n2", "n3")
 LEADER = 0
 SETTLED_S = 1.0
-TITLE = "The leader is killed"
 
 
 async def run_failover(screen: Screen, times: Times) -> Recording:
-    recording = Recording("failover", TITLE, NODES)
-    screen.title(f"{TITLE}: three nodes, one is lost")
-    screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
-    async with running_harness(recording, screen, times) as harness:
+    recording = Recording("failover", "The leader is killed", NODES)
+    subtitle = "three nodes, one is lost"
+    async with running_harness(recording, screen, times, subtitle) as harness:
         await _scenario(harness)
     return recording
 
@@ -57,10 +52,7 @@ async def _scenario(harness: Harness) -> None:
     await harness.restart(LEADER)
     harness.mark(f"{harness.name(LEADER)} serves")
     await harness.watch(times.after_s)
-    await clients.stop()
-    recording.end_s = clients.now_s()
-
-    screen.say("The clients have stopped. Now every answer is checked.")
+    await harness.stop_clients()
     recording.is_good = await check(harness)
     _summarize(harness, killed_s)
     _explain(recording)
@@ -99,44 +91,35 @@ def _summarize(harness: Harness, killed_s: float) -> None:
 
 
 def _explain(recording: Recording) -> None:
-    recording.sections.insert(
-        0,
-        Section(
-            "What this shows",
-            points=(
-                (
-                    "Nothing is lost",
-                    "A majority has every acknowledged write on disk. A majority also elects every later "
-                    "leader, and two majorities always share a node.",
-                ),
-                (
-                    "No wait for the election timeout",
-                    "The election timeout is 1 to 2 seconds, as in etcd. But the port of a dead process "
-                    "refuses connections. The others notice that at once, and elect another leader. A "
-                    "machine without power refuses nothing: then they wait for the timeout.",
-                ),
-                (
-                    "Compared with etcd",
-                    "etcd 3.5.1 waits for its timeout in both cases. The benchmarks measure both the same "
-                    "way.",
-                ),
-                (
-                    "The old leader comes back",
-                    "It restarts with its old disk, as a follower. The tail of its log, which was never "
-                    "acknowledged, is replaced if the others have moved on without it. In MySQL's "
-                    "semi-synchronous replication you have to discard such a source: when it starts, it "
-                    "commits transactions that nobody acknowledged.",
-                ),
-            ),
+    points = (
+        (
+            "Nothing is lost",
+            "A majority has every acknowledged write on disk. A majority also elects every later "
+            "leader, and two majorities always share a node.",
+        ),
+        (
+            "No wait for the election timeout",
+            "The election timeout is 1 to 2 seconds, as in etcd. But the port of a dead process "
+            "refuses connections. The others notice that at once, and elect another leader. A "
+            "machine without power refuses nothing: then they wait for the timeout.",
+        ),
+        (
+            "Compared with etcd",
+            "etcd 3.5.1 waits for its timeout in both cases. The benchmarks measure both the same way.",
+        ),
+        (
+            "The old leader comes back",
+            "It restarts with its old disk, as a follower. The tail of its log, which was never "
+            "acknowledged, is replaced if the others have moved on without it. In MySQL's "
+            "semi-synchronous replication you have to discard such a source: when it starts, it "
+            "commits transactions that nobody acknowledged.",
         ),
     )
-    recording.sections.append(
-        by_hand(
-            recording.name,
-            (f"{PROGRAM} start 3", "a cluster of three"),
-            (f"{PROGRAM} status", "shows the leader"),
-            (f"{PROGRAM} kill 1", "kill -9 of node 1"),
-            (f"{PROGRAM} ctl put key value", "a write, at any node that takes it"),
-            (f"{PROGRAM} start", "restarts the stopped node"),
-        )
+    commands = (
+        (f"{PROGRAM} start 3", "a cluster of three"),
+        (f"{PROGRAM} status", "shows the leader"),
+        (f"{PROGRAM} kill 1", "kill -9 of node 1"),
+        (f"{PROGRAM} ctl put key value", "a write, at any node that takes it"),
+        (f"{PROGRAM} start", "restarts the stopped node"),
     )
+    recording.explain(points, commands)

@@ -22,11 +22,10 @@ from kvstore.checking.revision_checker import Undecided, Violation, check_revisi
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import usable_cpus, wait_until
-from quorumlog_cli.demo.clients import KEYS, Clients, is_told_applied
+from quorumlog_cli.demo.clients import KEYS, Clients, is_reported_applied
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
 from quorumlog_cli.demo.screen import Screen
-from quorumlog_cli.history.calls import past
-from quorumlog_cli.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc, past
 from quorumlog_cli.testing import LocalCluster
 
 CHECK_TIMEOUT_S = 10.0
@@ -62,7 +61,7 @@ class Harness:
     screen: Screen
     times: Times
     cut: Cut | None = None
-    gone: dict[str, float] = field(default_factory=dict)
+    killed_at_s: dict[str, float] = field(default_factory=dict)
     """The nodes whose processes are gone, and since when."""
 
     def name(self, index: int) -> str:
@@ -81,6 +80,11 @@ class Harness:
         self.clients.raise_failed()
         self.screen.show(self.recording, self.clients.now_s())
 
+    async def stop_clients(self) -> None:
+        await self.clients.stop()
+        self.recording.end_s = self.clients.now_s()
+        self.screen.say("The clients have stopped. Now every answer is checked.")
+
     def begin_cut(self, *sides: Sequence[int]) -> None:
         names = tuple(tuple(self.name(index) for index in side) for side in sides)
         self.cut = Cut(self.clients.now_s(), 0.0, names)
@@ -91,14 +95,14 @@ class Harness:
         self.cut = None
 
     async def kill(self, index: int) -> None:
-        self.gone[self.name(index)] = self.clients.now_s()
+        self.killed_at_s[self.name(index)] = self.clients.now_s()
         await asyncio.to_thread(self.cluster.kill, self.cluster.nodes[index])
 
     async def restart(self, index: int) -> None:
         """Start the node that was killed, and wait until it serves."""
         await asyncio.to_thread(self.cluster.recover)
         name = self.name(index)
-        self.recording.absences.append(Absence(self.gone.pop(name), self.clients.now_s(), name))
+        self.recording.absences.append(Absence(self.killed_at_s.pop(name), self.clients.now_s(), name))
 
     async def move_leader(self, target: int) -> None:
         """Hand leadership over to `target`, so that the scenario is always about the same node."""
@@ -113,8 +117,13 @@ class Harness:
 
 
 @contextlib.asynccontextmanager
-async def running_harness(recording: Recording, screen: Screen, times: Times) -> AsyncIterator[Harness]:
-    """Start the cluster, and end it afterwards, whatever happens."""
+async def running_harness(
+    recording: Recording, screen: Screen, times: Times, subtitle: str
+) -> AsyncIterator[Harness]:
+    """Announce the demo, start its cluster, and stop that afterwards, whatever happens."""
+    size = {3: "three", 5: "five"}[len(recording.nodes)]
+    screen.title(f"{recording.title}: {subtitle}")
+    screen.say(f"Starting {size} nodes on this machine, on free ports, in a temporary directory ...")
     async with LocalCluster(len(recording.nodes), flags=FULL_LOG) as cluster:
         members = [node.direct for node in cluster.nodes]
         clients = Clients(members, recording, deadline_s=times.deadline_s)
@@ -200,13 +209,13 @@ async def _check_history(harness: Harness) -> bool:
         violations = [Violation("undecided", str(error))]
     found = {value for changed in records.values() for value in changed.values()}
     # A write whose error named its revision is recorded as successful, so the checker has verified it.
-    open_writes = [
+    ambiguous_writes = [
         (one, one.outcome == "ok" or one.request.value in found)
         for one in history.operations
-        if isinstance(one.request, Put) and (one.outcome == "info" or is_told_applied(one))
+        if isinstance(one.request, Put) and (one.outcome == "info" or is_reported_applied(one))
     ]
-    unmet = [is_there for one, is_there in open_writes if is_told_applied(one)]
-    unknown = [is_there for one, is_there in open_writes if not is_told_applied(one)]
+    unmet = [is_present for one, is_present in ambiguous_writes if is_reported_applied(one)]
+    unknown = [is_present for one, is_present in ambiguous_writes if not is_reported_applied(one)]
     if not all(unmet):
         violations.append(Violation("told-and-missing", "a write that was said to be committed is not there"))
     is_right = not violations

@@ -18,7 +18,7 @@ from coordinator.transaction import TWO_PHASE, Branch, Options, Result, Status, 
 from quorumlog.testing.virtual_loop import run_virtually
 from quorumlog_cli.demo import commit_protocols
 from quorumlog_cli.demo.commit_protocols import Fault, Protocol, State
-from quorumlog_cli.demo.shop import SERVICES, Has, Outage, Part, Shop
+from quorumlog_cli.demo.shop import SERVICES, Outage, Part, Progress, Shop
 
 LATER_S: Final = 10.0
 """How long the fault lasts. By then, another node calls the services, and all timeouts are over."""
@@ -118,7 +118,7 @@ async def _begin_message(shop: Shop) -> None:
     _, *others = _branches("action").values()
     await shop.coordinator.prepare(_transaction("msg", *others, query_prepared="http://order"))
     shop.do("order", _GID, "msg", "00", "msg")
-    if shop.gone != "order":  # else the coordinator asks it later
+    if shop.unreachable != "order":  # else the coordinator asks it later
         await shop.coordinator.submit(_transaction("msg", *others, query_prepared="http://order"))
 
 
@@ -127,13 +127,13 @@ def _run(begin: Callable[[Shop], Awaitable[None]], fault: Fault) -> Outcome:
         async with Shop(fault) as shop:
             await begin(shop)
             await shop.coordinator.wait(_GID, UNBROKEN_S)
-            shop.break_down()
+            shop.begin_fault()
             await asyncio.sleep(LATER_S)
-            later = shop.look()
+            later = shop.snapshot()
             await shop.repair()
             end = await shop.coordinator.wait(_GID, END_S_MAX)
             assert end.status.is_final, end
-            return Outcome(shop.when_broken, later, shop.look())
+            return Outcome(shop.when_broken, later, shop.snapshot())
 
     with _without_coordinator_warnings():
         return run_virtually(run())
@@ -154,7 +154,7 @@ def _without_coordinator_warnings() -> Iterator[None]:
 
 # --- in the model -------------------------------------------------------------------------------------------
 
-_HAS: Final[dict[State, Has]] = {
+_PROGRESS: Final[dict[State, Progress]] = {
     "working": "nothing",
     "ready": "locked",
     "pre-commit": "locked",
@@ -170,9 +170,9 @@ def _play(protocol: Protocol, fault: Fault) -> Outcome:
     run = commit_protocols.play(protocol, Fault(fault.kind, node, after), SERVICES)
     trouble: Outage = "down" if fault.kind == "crash" else "cut off"
 
-    def parts(states: tuple[State, ...], gone: str) -> Parts:
+    def parts(states: tuple[State, ...], unreachable: str) -> Parts:
         return tuple(
-            Part(_HAS[state], trouble if name == gone else "")
+            Part(_PROGRESS[state], trouble if name == unreachable else "")
             for name, state in zip(SERVICES, states, strict=True)
         )
 

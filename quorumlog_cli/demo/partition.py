@@ -1,5 +1,4 @@
-"""Five nodes are partitioned into two and three, with the leader in the minority: which serve, and which
-refuse?"""
+"""`demo partition`: splits five nodes into two and three, with the leader in the minority."""
 
 from __future__ import annotations
 
@@ -9,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 from kvstore.pb import rpc_pb2
-from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.record import (
@@ -20,7 +19,6 @@ from quorumlog_cli.demo.record import (
     Span,
     Table,
     acknowledged_s,
-    by_hand,
     count,
     leaderships,
     longest_gap,
@@ -35,7 +33,6 @@ LEADER = 0
 MINORITY, MAJORITY = (0, 1), (2, 3, 4)
 BURST = 8
 """How many writes are sent at once, right after the cut. The old leader still adds them to its log."""
-TITLE = "A network partition"
 AGREE_TIMEOUT_S = 10.0
 SETTLED_S = 1.0
 
@@ -65,10 +62,9 @@ class Observations:
 
 
 async def run_partition(screen: Screen, times: Times) -> Recording:
-    recording = Recording("partition", TITLE, NODES)
-    screen.title(f"{TITLE}: five nodes, split into two and three")
-    screen.say("Starting five nodes on this machine, on free ports, in a temporary directory ...")
-    async with running_harness(recording, screen, times) as harness:
+    recording = Recording("partition", "A network partition", NODES)
+    subtitle = "five nodes, split into two and three"
+    async with running_harness(recording, screen, times, subtitle) as harness:
         await _scenario(harness)
     return recording
 
@@ -111,10 +107,7 @@ async def _scenario(harness: Harness) -> None:
     observed.healed_s = clients.now_s()
     harness.mark("healed")
     await harness.watch(times.after_s)
-    await clients.stop()
-    recording.end_s = clients.now_s()
-
-    screen.say("The clients have stopped. Now every answer is checked.")
+    await harness.stop_clients()
     await _reread_log(harness, observed)
     is_right = await check(harness)
     recording.is_good = _summarize(harness, observed) and is_right
@@ -268,56 +261,48 @@ def tail_section(observed: Observations) -> Section:
 
 def _explain(recording: Recording, observed: Observations) -> None:
     old, new = observed.stale
-    recording.sections.insert(
-        0,
-        Section(
-            "What this shows",
-            points=(
-                (
-                    "CP",
-                    "Consistent under partition. By the CAP theorem, during a partition no store can both be "
-                    "consistent and answer everywhere. The side without a majority refuses writes and "
-                    "linearizable reads, and says so. The majority keeps serving.",
-                ),
-                (
-                    "AP, which this is not",
-                    "Available under partition. If n1 had acknowledged its writes, the two sides would "
-                    "contradict each other, and some acknowledged writes would be lost when the network is "
-                    "healed: those in the replaced entries of the table below. Here, none of them was "
-                    "acknowledged.",
-                ),
-                (
-                    "CA",
-                    "Consistent and available: what you see before and after the partition. No system can "
-                    "offer both during it.",
-                ),
-                (
-                    "BASE, on request",
-                    "Basically available, soft state, eventually consistent. Every node always answers "
-                    f"serializable reads from its local state: n1 at revision {old:,}, while the majority "
-                    f"was at revision {new:,}. After the heal, all nodes converge. Clients choose this for "
-                    "each read.",
-                ),
-                (
-                    "How the old leader knows",
-                    "At first it does not. But it acknowledges nothing without a majority, and a leader that "
-                    "has not heard from one for an election timeout steps down (check-quorum). The minority "
-                    "does not raise the term either, since a node first checks that it could win an election "
-                    "(pre-vote). So it rejoins without disrupting the new leader.",
-                ),
-            ),
+    points = (
+        (
+            "CP",
+            "Consistent under partition. By the CAP theorem, during a partition no store can both be "
+            "consistent and answer everywhere. The side without a majority refuses writes and "
+            "linearizable reads, and says so. The majority keeps serving.",
+        ),
+        (
+            "AP, which this is not",
+            "Available under partition. If n1 had acknowledged its writes, the two sides would "
+            "contradict each other, and some acknowledged writes would be lost when the network is "
+            "healed: those in the replaced entries of the table below. Here, none of them was "
+            "acknowledged.",
+        ),
+        (
+            "CA",
+            "Consistent and available: what you see before and after the partition. No system can "
+            "offer both during it.",
+        ),
+        (
+            "BASE, on request",
+            "Basically available, soft state, eventually consistent. Every node always answers "
+            f"serializable reads from its local state: n1 at revision {old:,}, while the majority "
+            f"was at revision {new:,}. After the heal, all nodes converge. Clients choose this for "
+            "each read.",
+        ),
+        (
+            "How the old leader knows",
+            "At first it does not. But it acknowledges nothing without a majority, and a leader that "
+            "has not heard from one for an election timeout steps down (check-quorum). The minority "
+            "does not raise the term either, since a node first checks that it could win an election "
+            "(pre-vote). So it rejoins without disrupting the new leader.",
         ),
     )
-    recording.sections.append(
-        by_hand(
-            recording.name,
-            (f"{PROGRAM} start 5", "a cluster of five"),
-            (f'{PROGRAM} partition "1,2|3,4,5"', "the partition of this report"),
-            (f"{PROGRAM} status", "shows the leader, and the cut links"),
-            (
-                f"{PROGRAM} ctl put key value",
-                "a write, at any node that takes it; right after the partition its outcome may be unknown",
-            ),
-            (f"{PROGRAM} heal", "heals the partition"),
-        )
+    commands = (
+        (f"{PROGRAM} start 5", "a cluster of five"),
+        (f'{PROGRAM} partition "1,2|3,4,5"', "the partition of this report"),
+        (f"{PROGRAM} status", "shows the leader, and the cut links"),
+        (
+            f"{PROGRAM} ctl put key value",
+            "a write, at any node that takes it; right after the partition its outcome may be unknown",
+        ),
+        (f"{PROGRAM} heal", "heals the partition"),
     )
+    recording.explain(points, commands)

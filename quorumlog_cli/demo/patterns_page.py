@@ -9,7 +9,8 @@ from typing import Final
 
 from quorumlog_cli.demo.commit_protocols import Fault, FaultKind
 from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS, Outcome, Parts, Pattern, Verdict
-from quorumlog_cli.demo.shop import SERVICES, Has
+from quorumlog_cli.demo.report import page_head
+from quorumlog_cli.demo.shop import SERVICES, Progress
 from quorumlog_cli.demo.style import STYLE
 
 _HOW: Final[Mapping[FaultKind, str]] = {"crash": "dies", "cut": "is cut off"}
@@ -19,15 +20,15 @@ _VERDICTS: Final[Mapping[Verdict, tuple[str, str, Callable[[Outcome], str]]]] = 
     "torn": (
         "Inconsistent",
         "bad",
-        lambda run: f"permanently: {_those(run.end, 'done')} did it, {_those(run.end, *_NOT_DONE)} did not",
+        lambda run: f"permanently: {_names(run.end, 'done')} did it, {_names(run.end, *_NOT_DONE)} did not",
     ),
-    "locked": ("Locked", "bad", lambda run: f"until the repair: {_those(run.later, 'locked')}"),
+    "locked": ("Locked", "bad", lambda run: f"until the repair: {_names(run.later, 'locked')}"),
     "half done": (
         "Half done",
         "so-so",
-        lambda run: f"others see no {_those(run.later, *_NOT_DONE)} until the repair",
+        lambda run: f"others see no {_names(run.later, *_NOT_DONE)} until the repair",
     ),
-    "reserved": ("Reserved", "so-so", lambda run: f"until the repair: {_those(run.later, 'reserved')}"),
+    "reserved": ("Reserved", "so-so", lambda run: f"until the repair: {_names(run.later, 'reserved')}"),
     "undone": ("Cancelled", "fine", lambda _: "the customer may order again"),
     "done": ("Done", "good", lambda _: "without waiting for the repair"),
 }
@@ -113,23 +114,9 @@ def as_html(runs: Mapping[Fault, Sequence[Outcome]], chosen: Fault) -> str:
         f" .{_what(fault)}.{_when(fault)} {{ display: block; }}"
         for fault in runs
     )
+    style = f"{STYLE}{_STYLE}\n@supports selector(:has(a)) {{\n  .scene {{ display: none; }}\n{rules}\n}}\n"
     return f"""\
-<!doctype html>
-<html lang="en">
-<head>
-<meta charset="utf-8">
-<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<meta name="color-scheme" content="light dark">
-<title>What each pattern leaves behind - quorumlog</title>
-<style>{STYLE}{_STYLE}
-@supports selector(:has(a)) {{
-  .scene {{ display: none; }}
-{rules}
-}}
-</style>
-</head>
-<body>
+{page_head("What each pattern leaves behind", style)}
 <header>
 <h1>One order, six patterns. What breaks?</h1>
 <form autocomplete="off">
@@ -209,7 +196,7 @@ def _parts(parts: Parts) -> str:
     return f'<ul class="parts">{"".join(items)}</ul>'
 
 
-def _those(parts: Parts, *has: Has) -> str:
+def _names(parts: Parts, *has: Progress) -> str:
     """Name the services that are in one of these states."""
     names = [name for name, part in zip(SERVICES, parts, strict=True) if part.has in has]
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))

@@ -90,7 +90,7 @@ def as_svg(recording: Recording) -> str:
 def _flag_rows(recording: Recording, x: Scale) -> tuple[list[int], int]:
     """Return a row for the label of each moment, so that no two overlap, and the number of rows."""
     ends = [(_label_begin(moment.text, x(moment.at_s)), moment.text) for moment in recording.moments]
-    return _packed([(begin, begin + len(text) * CHAR + 14) for begin, text in ends])
+    return _assign_rows([(begin, begin + len(text) * CHAR + 14) for begin, text in ends])
 
 
 def _label_begin(text: str, at: float) -> float:
@@ -98,11 +98,11 @@ def _label_begin(text: str, at: float) -> float:
     return at + 6 if at + 6 + len(text) * CHAR < WIDTH else at - 6 - len(text) * CHAR
 
 
-def _packed(stretches: Sequence[tuple[float, float]]) -> tuple[list[int], int]:
+def _assign_rows(intervals: Sequence[tuple[float, float]]) -> tuple[list[int], int]:
     """Return the first free row for each stretch, and the number of rows."""
     ends: list[float] = []
     rows = []
-    for begin, end in stretches:
+    for begin, end in intervals:
         row = next((i for i, taken in enumerate(ends) if taken <= begin), len(ends))
         ends[row : row + 1] = [end]
         rows.append(row)
@@ -124,7 +124,7 @@ def _flags(recording: Recording, x: Scale) -> tuple[list[str], float]:
 def _leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     """Draw a bar for each leader. If two nodes believe that they lead, their bars are in two rows."""
     found = sorted(leaderships(recording.samples), key=lambda one: one.begin_s)
-    rows, count = _packed([(one.begin_s, one.end_s) for one in found])
+    rows, count = _assign_rows([(one.begin_s, one.end_s) for one in found])
     parts = [_text(LEFT - 12, y + 14, "leader", "side", is_end=True)]
     for one, row in zip(found, rows, strict=True):
         left, right, top = x(one.begin_s), x(one.end_s), y + row * (ROW + 2)
@@ -155,15 +155,15 @@ def _policy(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]
 
 def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     """Draw brackets with their labels."""
-    stretches = []
+    intervals = []
     for span in recording.spans:
         left, right = x(span.begin_s), x(span.end_s)
-        stretches.append((left, max(right, _span_label(left, right, span.text)[0] + len(span.text) * CHAR)))
-    rows, count = _packed(stretches)
+        intervals.append((left, max(right, _span_label(left, right, span.text) + len(span.text) * CHAR)))
+    rows, count = _assign_rows(intervals)
     parts = []
     for span, row in zip(recording.spans, rows, strict=True):
         left, right, top = x(span.begin_s), x(span.end_s), y + row * ROW + 12
-        at, _ = _span_label(left, right, span.text)
+        at = _span_label(left, right, span.text)
         parts.append(f'<path d="M{left:.1f} {top - 5:.1f}v10m0 -5H{right:.1f}m0 -5v10" class="bracket"/>')
         width = len(span.text) * CHAR + 10
         if at < right:
@@ -174,14 +174,14 @@ def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     return parts, y + count * ROW + (4 if count else 0)
 
 
-def _span_label(left: float, right: float, text: str) -> tuple[float, bool]:
+def _span_label(left: float, right: float, text: str) -> float:
     """Return where the label begins: in the middle of the bracket, or after it if it does not fit."""
     width = len(text) * CHAR + 10
     if right - left > width + 16:
-        return (left + right - width) / 2 + 5, True
+        return (left + right - width) / 2 + 5
     if right + 8 + width < WIDTH:
-        return right + 8, False
-    return left - 3 - width, False
+        return right + 8
+    return left - 3 - width
 
 
 # --- lanes --------------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
             )
             parts.append(_text(left + 6, y - 8, f"{node}: process down", "side-name"))
     own = [answer for answer in recording.answers if answer.node == node]
-    most = _most(recording)
+    most = _full_column_count(recording)
     for kind in KINDS:
         offset, height = TRACKS[kind]
         top = y + offset
@@ -209,8 +209,8 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
         answers = [answer for answer in own if answer.kind == kind]
         done_s = [answer.end_s for answer in answers if answer.outcome == "acknowledged"]
         if kind == "write":
-            less_s = [answer.end_s for answer in answers if answer.outcome == "degraded"]
-            for outcome, times_s in (("acknowledged", done_s), ("degraded", less_s)):
+            degraded_s = [answer.end_s for answer in answers if answer.outcome == "degraded"]
+            for outcome, times_s in (("acknowledged", done_s), ("degraded", degraded_s)):
                 parts.append(_columns(times_s, x, top, height, BINS_WRITE, most, outcome))
         else:
             parts.append(_columns(done_s, x, top, height, BINS_READ, 1, "acknowledged"))
@@ -225,7 +225,7 @@ def _binned(times_s: Iterable[float], end_s: float, bins: int) -> list[int]:
     return counts
 
 
-def _most(recording: Recording) -> float:
+def _full_column_count(recording: Recording) -> float:
     """Return how many acknowledged writes make a full column: nearly the most that any node has in a bin."""
     counts = []
     for node in recording.nodes:
@@ -262,19 +262,21 @@ def _failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
         if answer.outcome in DONE:
             continue
         left, right = x(answer.begin_s), x(answer.end_s)
-        said = f"{answer.node}, {answer.kind}: {answer.outcome} after {answer.end_s - answer.begin_s:.2f} s"
-        title = f"<title>{escape(f'{said}. {answer.words}')}</title>"
-        signs = ""
+        summary = (
+            f"{answer.node}, {answer.kind}: {answer.outcome} after {answer.end_s - answer.begin_s:.2f} s"
+        )
+        title = f"<title>{escape(f'{summary}. {answer.words}')}</title>"
+        marker = ""
         if right - last >= MARKS_APART:
             last = right
-            signs = _sign(answer, right, y)
+            marker = _marker(answer, right, y)
         wait = _line(left, y, right, y, "wait") if answer.outcome != "unreached" else ""
-        if wait or signs:
-            parts.append(f'<g class="{answer.outcome}">{title}{wait}{signs}</g>')
+        if wait or marker:
+            parts.append(f'<g class="{answer.outcome}">{title}{wait}{marker}</g>')
     return parts
 
 
-def _sign(answer: Answer, at: float, y: float) -> str:
+def _marker(answer: Answer, at: float, y: float) -> str:
     if answer.outcome == "refused":
         return f'<path d="M{at - 3.5:.1f} {y - 3.5:.1f}l7 7m0 -7l-7 7" class="sign"/>'
     if answer.outcome == "unmet":

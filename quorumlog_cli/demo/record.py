@@ -1,4 +1,4 @@
-"""What a demonstration has recorded. A report needs nothing but these plain values, so tests can invent them.
+"""The data that a demo records. A report needs only these plain values, so tests can construct them.
 
 Times are seconds since the clients began.
 """
@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 
 from kvstore.checking.history import History
-from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.record import PROGRAM
 
 Kind = Literal["write", "read", "stale read"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -174,6 +174,14 @@ class Recording:
     history: History = field(default_factory=History)
     """The history for the checkers: every call with its request and its answer."""
     end_s: float = 0.0
+
+    def explain(self, points: tuple[tuple[str, str], ...], commands: Sequence[tuple[str, str]]) -> None:
+        """Add the first and the last section: what the demo shows, and how to repeat it by hand."""
+        self.sections = [
+            Section("What this shows", points=points),
+            *self.sections,
+            by_hand(self.name, *commands),
+        ]
 
 
 class Refusal(NamedTuple):

@@ -10,7 +10,7 @@ import re
 from html import escape
 from typing import Final
 
-from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.demo.picture import as_svg
 from quorumlog_cli.demo.record import Figure, Outcome, Recording, Refusal, Section, Table, refusals
 from quorumlog_cli.demo.style import STYLE
@@ -58,24 +58,29 @@ LEGEND: Final = (
 )
 
 
+def page_head(title: str, style: str) -> str:
+    """Return the beginning of a self-contained page, up to and including `<body>`."""
+    return f"""\
+<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>{escape(title)} - quorumlog</title>
+<style>{style}</style>
+</head>
+<body>"""
+
+
 def as_html(recording: Recording) -> str:
     """Return the whole page."""
     title = escape(recording.title)
     verdict = "as promised" if recording.is_good else "NOT as promised"
     return "\n".join(
         [
-            "<!doctype html>",
-            '<html lang="en">',
-            "<head>",
-            '<meta charset="utf-8">',
-            '<meta http-equiv="Content-Security-Policy" content="default-src \'none\'; '
-            "style-src 'unsafe-inline'\">",
-            '<meta name="viewport" content="width=device-width, initial-scale=1">',
-            '<meta name="color-scheme" content="light dark">',
-            f"<title>{title} - quorumlog</title>",
-            f"<style>{STYLE}</style>",
-            "</head>",
-            "<body>",
+            page_head(recording.title, STYLE),
             "<header>",
             f'<p class="eyebrow">quorumlog demo {escape(recording.name)} '
             f'<span class="verdict {"good" if recording.is_good else "bad"}">{verdict}</span></p>',

@@ -13,12 +13,12 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.checking.history_file import save_history
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.console.exits import Exit, complain, drop_output
-from quorumlog_cli.console.signals import on_interrupt
+from quorumlog_cli.console.signals import interruptible
 from quorumlog_cli.demo import patterns
 from quorumlog_cli.demo.commit_protocols import Fault
 from quorumlog_cli.demo.failover import run_failover
@@ -32,7 +32,6 @@ from quorumlog_cli.demo.semisync import run_semisync
 from quorumlog_cli.demo.three_phase import run_three_phase
 from quorumlog_server.source_tree import SOURCE_TREE
 
-T = TypeVar("T")
 Scenario = Callable[[Screen, Times], Awaitable[Recording]]
 SCENARIOS: Final[dict[str, Scenario]] = {
     "partition": run_partition,
@@ -51,12 +50,15 @@ def run(name: str, report_path: str | None, *, is_short: bool) -> int:
             return Exit.USAGE
         if name == "3pc":
             return _status(lambda: run_three_phase(screen))
-        return _status(lambda: asyncio.run(_interruptible(run_saga(screen))))
+        return _status(lambda: asyncio.run(interruptible(run_saga(screen))))
     try:
-        report, history = _report_paths(name, report_path)
+        report = _report_path(name, report_path)
+        history = report.with_suffix(".history.jsonl")
+        _try_to_write(history)
     except Unwritable as error:
         complain("demo", str(error))
         return Exit.USAGE
+
     times = SHORT if is_short else Times()
     return _status(lambda: _run_and_report(name, screen, times, report, history).is_good)
 
@@ -98,7 +100,7 @@ def _status(show: Callable[[], bool]) -> int:
 
 def _run_and_report(name: str, screen: Screen, times: Times, report: Path, history: Path) -> Recording:
     """Run the scenario, and write its report and history."""
-    recording = asyncio.run(_interruptible(SCENARIOS[name](screen, times)))
+    recording = asyncio.run(interruptible(SCENARIOS[name](screen, times)))
     report.write_text(as_html(recording), encoding="utf-8")
     save_history(recording.history, history)
     screen.title(f"{recording.headline}")
@@ -122,14 +124,6 @@ def _relative(path: Path) -> str:
 
 class Unwritable(Exception):
     """A file of the report cannot be written. The text says why."""
-
-
-def _report_paths(name: str, given: str | None) -> tuple[Path, Path]:
-    """Return where the report and the history go. Raises Unwritable."""
-    report = _report_path(name, given)
-    history = report.with_suffix(".history.jsonl")
-    _try_to_write(history)
-    return report, history
 
 
 def _report_path(name: str, given: str | None) -> Path:
@@ -170,11 +164,3 @@ def _error_text(error: BaseException) -> str:
     if not isinstance(error, OSError) or not error.strerror:
         return str(error)
     return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
-
-
-async def _interruptible(scenario: Awaitable[T]) -> T:
-    """Run the scenario. Ctrl-C, SIGTERM and the end of the terminal let it clean up."""
-    task = asyncio.current_task()
-    assert task is not None
-    on_interrupt(task.cancel)
-    return await scenario

@@ -23,14 +23,14 @@ from quorumlog import (
     create_table,
 )
 from quorumlog._protocol.signing import SECRET_VARIABLE
+from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.ports import port_block
-from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.testing import LocalCluster
-from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
-from quorumlog_cli.tx.story import describe, is_over
+from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
+from quorumlog_cli.tx.rendering import describe, has_ended
 
 NODES: Final = 3
 TIMEOUT_S: Final = 60.0
@@ -109,7 +109,7 @@ async def run_saga(screen: Screen) -> bool:
                 async with wallet.running():
                     await shop.see_the_end()
                     await shop.order_too_much()
-        except (AskError, TransactionError) as error:
+        except (RequestError, TransactionError) as error:
             raise ClusterError(str(error)) from error
     screen.say("`quorumlog manual python-library` shows how to write such services.")
     return shop.is_good
@@ -126,12 +126,12 @@ class Shop:
         self._client = CoordinatorClient(self._urls, token="", timeout_s=TIMEOUT_S)
         self.is_good = True
 
-    async def _found(self) -> Json:
+    async def _transaction(self) -> Json:
         """Return the coordinator's state of the first order."""
         return await asyncio.to_thread(self._client.transaction, "order-1")
 
     def _check(self, apples: int, euros: int, text: str) -> None:
-        """Say what happened, if the services have the right amounts."""
+        """Describe what happened, if the services have the right amounts."""
         found = self.stock.amount(), self.wallet.amount()
         is_good = found == (apples, euros)
         self._screen.result(f"{text}: {found[0]} apples and {found[1]} euros are there", is_good=is_good)
@@ -148,20 +148,20 @@ class Shop:
             await coordinator.submit(order("order-1", self.stock, self.wallet, apples=3))
 
         async def has_failed() -> bool:
-            return any(call["failures"] for call in (await self._found())["calls"])
+            return any(call["failures"] for call in (await self._transaction())["calls"])
 
         await wait_until(has_failed, "the wallet is called", TIMEOUT_S)
         self._check(7, 10, "the order is half done, and the call to the wallet will be retried")
-        return str((await self._found())["timeline"][-1]["node"])
+        return str((await self._transaction())["timeline"][-1]["node"])
 
     async def see_the_end(self) -> None:
         async def is_finished() -> bool:
-            return is_over(await self._found())
+            return has_ended(await self._transaction())
 
         await wait_until(is_finished, "the order is finished", TIMEOUT_S)
         self._check(7, 4, "another node has finished the order")
         self._screen.say("This is what `quorumlog tx show order-1` says about it:")
-        self._screen.show_lines(describe(await self._found(), self._client.now))
+        self._screen.show_lines(describe(await self._transaction(), self._client.now))
 
     async def order_too_much(self) -> None:
         self._screen.say("The customer orders five more apples, for ten euros. The wallet has only four.")

@@ -21,18 +21,18 @@ WIDTH_MAX = 110
 RECENT_S = 1.5
 """Older answers are not shown as what a node answers "now"."""
 
-ROOMY = 100
+WIDE_COLUMNS = 100
 """If the terminal has fewer columns than this, the table omits its last column of numbers."""
 
-Ink = Literal["strong", "good", "bad", "odd", "faint"]
-_SEQUENCES: Final[Mapping[Ink, str]] = {
+Style = Literal["strong", "good", "bad", "odd", "faint"]
+_SEQUENCES: Final[Mapping[Style, str]] = {
     "strong": "\x1b[1m",
     "good": "\x1b[34m",
     "bad": "\x1b[31m",
     "odd": "\x1b[35m",
     "faint": "\x1b[2m",
 }
-_INK_OF: Final[Mapping[Outcome, Ink]] = {
+_OUTCOME_STYLES: Final[Mapping[Outcome, Style]] = {
     "acknowledged": "good",
     "degraded": "odd",
     "unmet": "bad",
@@ -45,43 +45,40 @@ _CLEAR_LINE: Final = "\x1b[2K"
 _HIDE_CURSOR, _SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"
 
 
-def is_terminal(out: TextIO) -> bool:
-    return out.isatty() and os.environ.get("TERM", "dumb") != "dumb"
-
-
 class Screen:
     """Writes the output of a demo to `out`."""
 
     def __init__(self, out: TextIO, *, is_live: bool | None = None) -> None:
         self._out = out
-        self._is_live = is_terminal(out) if is_live is None else is_live
+        is_terminal = out.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+        self._is_live = is_terminal if is_live is None else is_live
         self._has_colours = self._is_live and "NO_COLOR" not in os.environ
         self._lines = 0
         """The number of lines of the table at the bottom."""
 
     def title(self, text: str) -> None:
         lines = _wrapped(text, self._width())
-        self._above(["", *(self._ink("strong", line) for line in lines), ""])
+        self._print_above(["", *(self._styled("strong", line) for line in lines), ""])
 
     def say(self, text: str, *, command: str = "") -> None:
         """Print a step of the scenario as a paragraph. Its command, if it has one, follows in a single line,
         so that it can be copied."""
         lines = _wrapped(text, self._width() - 2)
         below = [f"    {command}", ""] if command else [""]
-        self._above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
+        self._print_above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
 
     def show_lines(self, lines: Iterable[str]) -> None:
         """Print lines as another command would print them."""
-        self._above([*(f"    {line}".rstrip() for line in lines), ""])
+        self._print_above([*(f"    {line}".rstrip() for line in lines), ""])
 
     def result(self, text: str, *, is_good: bool = True) -> None:
-        mark = self._ink("good", "ok ") if is_good else self._ink("bad", "NOT")
+        mark = self._styled("good", "ok ") if is_good else self._styled("bad", "NOT")
         lines = _wrapped(text, self._width() - 5)
-        self._above([f"  {mark} {lines[0]}", *(f"      {line}" for line in lines[1:])])
+        self._print_above([f"  {mark} {lines[0]}", *(f"      {line}" for line in lines[1:])])
 
     def show(self, recording: Recording, now_s: float) -> None:
         """Print the present table once."""
-        self._above([*self._table(recording, now_s), ""])
+        self._print_above([*self._table(recording, now_s), ""])
 
     @contextlib.asynccontextmanager
     async def live(self, recording: Recording, now_s: float) -> AsyncIterator[None]:
@@ -111,7 +108,7 @@ class Screen:
             self._lines = len(lines)
             await asyncio.sleep(REDRAW_EVERY_S)
 
-    def _above(self, lines: Sequence[str]) -> None:
+    def _print_above(self, lines: Sequence[str]) -> None:
         """Print lines above the table, which is then drawn again below them."""
         self._remove()
         self._out.write("".join(f"{line}\n" for line in lines))
@@ -124,8 +121,8 @@ class Screen:
             )
             self._lines = 0
 
-    def _ink(self, ink: Ink, text: str) -> str:
-        return f"{_SEQUENCES[ink]}{text}{_END}" if self._has_colours else text
+    def _styled(self, style: Style, text: str) -> str:
+        return f"{_SEQUENCES[style]}{text}{_END}" if self._has_colours else text
 
     def _width(self) -> int:
         return min(WIDTH_MAX, shutil.get_terminal_size((WIDTH_MAX, 24)).columns - 1)
@@ -134,25 +131,25 @@ class Screen:
         """Return the lines of the table. They fit the width: a line that the terminal breaks would spoil the
         next drawing."""
         width = self._width()
-        columns = recording.columns[: len(recording.columns) - (width < ROOMY)]
+        columns = recording.columns[: len(recording.columns) - (width < WIDE_COLUMNS)]
         head = (
             f"{'':4} {'reported role':14} {''.join(name.rjust(len(name) + 2) for name, _, _ in columns)}  now"
         )
-        lines = [self._ink("faint", head[:width])]
+        lines = [self._styled("faint", head[:width])]
         newest = {sample.node: sample for sample in recording.samples[-20 * len(recording.nodes) :]}
         for node in recording.nodes:
             found = counts(recording.answers, node)
             sample = newest.get(node)
-            says: str = "" if sample is None else sample.role
+            role: str = "" if sample is None else sample.role
             if sample is not None and sample.role == "leader":
-                says = f"leader, term {sample.term}"
+                role = f"leader, term {sample.term}"
             numbers = "".join(
-                f"{found.get((kind, outcome), 0):,}".rjust(len(name) + 2) for name, kind, outcome in columns
+                f"{found[kind, outcome]:,}".rjust(len(name) + 2) for name, kind, outcome in columns
             )
-            row = f"{node:4} {says:14} {numbers}  "[:width]
-            room = width - len(row)
-            now, ink = _now(recording.answers, node, now_s, room)
-            lines.append(row + self._ink(ink, now[:room]))
+            row = f"{node:4} {role:14} {numbers}  "[:width]
+            space = width - len(row)
+            now, style = _latest_write(recording.answers, node, now_s, space)
+            lines.append(row + self._styled(style, now[:space]))
         return lines
 
 
@@ -161,21 +158,23 @@ def _wrapped(text: str, width: int) -> list[str]:
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False) or [""]
 
 
-def _now(answers: Sequence[Answer], node: str, now_s: float, room: int) -> tuple[str, Ink]:
+def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int) -> tuple[str, Style]:
     """Describe the last answer to the node's writer, and how long it took, as far as there is room."""
     for answer in reversed(answers):
         if answer.node != node or answer.kind != "write":
             continue
         if answer.outcome not in ("acknowledged", "degraded"):
-            forms = _forms(answer)
-            return next((form for form in forms if len(form) <= room), forms[-1]), _INK_OF[answer.outcome]
+            forms = _error_texts(answer)
+            return next((form for form in forms if len(form) <= space), forms[-1]), _OUTCOME_STYLES[
+                answer.outcome
+            ]
         if now_s - answer.end_s > RECENT_S:
             return f"no answer for {now_s - answer.end_s:.1f} s", "odd"
-        return answer.outcome, _INK_OF[answer.outcome]
+        return answer.outcome, _OUTCOME_STYLES[answer.outcome]
     return "", "faint"
 
 
-def _forms(answer: Answer) -> list[str]:
+def _error_texts(answer: Answer) -> list[str]:
     """Return ways to describe an error, the longest first. The report has all of it."""
     took = f"{answer.outcome} after {shown_duration(answer.end_s - answer.begin_s)}"
     whole = answer.words.partition(": ")[2] or answer.words  # without the code's name

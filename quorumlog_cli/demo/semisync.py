@@ -12,16 +12,15 @@ from dataclasses import dataclass
 import grpc.aio
 
 from kvstore.pb import ack_pb2
-from quorumlog_cli.cluster.settings import PROGRAM
+from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
-from quorumlog_cli.demo.record import Column, Figure, Kind, Outcome, Recording, Section, Span, by_hand, count
+from quorumlog_cli.demo.record import Column, Figure, Kind, Outcome, Recording, Span, count
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.history.rpc import Rpc
 
 NODES = ("n1", "n2", "n3")
 LEADER, LOST = 0, 2
-TITLE = "Semi-sync replication"
 WAIT_MS, HOLD_MS = 500, 2_000
 POLL_INTERVAL_S = 0.1
 CHANGE_TIMEOUT_S = 60.0
@@ -46,10 +45,9 @@ class Phases:
 
 
 async def run_semisync(screen: Screen, times: Times) -> Recording:
-    recording = Recording("semisync", TITLE, NODES, columns=COLUMNS)
-    screen.title(f"{TITLE}: every replica must have each write, and one is lost")
-    screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
-    async with running_harness(recording, screen, times) as harness, _watched(harness):
+    recording = Recording("semisync", "Semi-sync replication", NODES, columns=COLUMNS)
+    subtitle = "every replica must have each write, and one is lost"
+    async with running_harness(recording, screen, times, subtitle) as harness, _watched(harness):
         await _scenario(harness)
     return recording
 
@@ -104,10 +102,7 @@ async def _scenario(harness: Harness) -> None:
     phases.sync_s = clients.now_s()
     await harness.watch(times.after_s / 2)
     await clients.wait_acknowledged(since_s=phases.sync_s)
-    await clients.stop()
-    recording.end_s = clients.now_s()
-
-    screen.say("The clients have stopped. Now every answer is checked.")
+    await harness.stop_clients()
     is_right = await check(harness)
     recording.is_good = summarize(recording, screen, phases, is_right=is_right) and is_right
     _explain(recording)
@@ -122,13 +117,13 @@ async def _set(harness: Harness, settings: ack_pb2.AckSettings) -> None:
         await rpc.start("Ack/Set", request, ack_pb2.AckSetResponse.FromString, package="quorumlogpb")
 
 
-async def _state(rpc: Rpc) -> str:
-    """Return the state of the policy as the node knows it; "" if it does not answer."""
+async def _state(rpc: Rpc) -> str | None:
+    """Return the state of the policy as the node knows it; None if it does not answer."""
     try:
         request = ack_pb2.AckGetRequest()
         reply = await rpc.start("Ack/Get", request, ack_pb2.AckGetResponse.FromString, package="quorumlogpb")
     except grpc.aio.AioRpcError:
-        return ""
+        return None
     return ack_pb2.AckState.Name(reply.state).lower()
 
 
@@ -225,50 +220,42 @@ def _median_latency(recording: Recording, begin_s: float, end_s: float) -> str:
 
 
 def _explain(recording: Recording) -> None:
-    recording.sections.insert(
-        0,
-        Section(
-            "What this shows",
-            points=(
-                (
-                    "Never less than a majority",
-                    "A write always needs a majority that has it on disk. The policy can require more. If it "
-                    "is not met, the write is still on a majority, which is more than one machine.",
-                ),
-                (
-                    "Every client is told",
-                    "Each answer says how many members have the write, and the state of the policy. Under "
-                    "`fail` it is an error of its own, with a code that clients do not retry (ABORTED), "
-                    "because the write is committed.",
-                ),
-                (
-                    "The state is in the log",
-                    "Each change between sync, degraded and recovering is an entry that a majority has. So "
-                    "a new leader knows the state, and a leader without a majority cannot change it. A "
-                    "replica that comes and goes does not make it flap, because the policy must be met for "
-                    "a while first.",
-                ),
-                (
-                    "What MySQL does",
-                    "Its semi-synchronous replication only degrades. After rpl_semi_sync_source_timeout (10 "
-                    "seconds by default) the source continues asynchronously. Clients are told that their "
-                    "writes succeeded, although from then on a write may exist on one machine only, and be "
-                    "lost with it.",
-                ),
-            ),
+    points = (
+        (
+            "Never less than a majority",
+            "A write always needs a majority that has it on disk. The policy can require more. If it "
+            "is not met, the write is still on a majority, which is more than one machine.",
+        ),
+        (
+            "Every client is told",
+            "Each answer says how many members have the write, and the state of the policy. Under "
+            "`fail` it is an error of its own, with a code that clients do not retry (ABORTED), "
+            "because the write is committed.",
+        ),
+        (
+            "The state is in the log",
+            "Each change between sync, degraded and recovering is an entry that a majority has. So "
+            "a new leader knows the state, and a leader without a majority cannot change it. A "
+            "replica that comes and goes does not make it flap, because the policy must be met for "
+            "a while first.",
+        ),
+        (
+            "What MySQL does",
+            "Its semi-synchronous replication only degrades. After rpl_semi_sync_source_timeout (10 "
+            "seconds by default) the source continues asynchronously. Clients are told that their "
+            "writes succeeded, although from then on a write may exist on one machine only, and be "
+            "lost with it.",
         ),
     )
-    recording.sections.append(
-        by_hand(
-            recording.name,
-            (f"{PROGRAM} start 3", "a cluster of three"),
-            (
-                f"{PROGRAM} ctl ack set --replicas 2 --wait-timeout 500ms",
-                "both others must have each write",
-            ),
-            (f"{PROGRAM} kill 3", "kills one replica"),
-            (f"{PROGRAM} ctl put key value", "committed, ack policy unmet: exit status 7"),
-            (f"{PROGRAM} ctl ack set --on-timeout degrade", "falls back to a majority, and reports that"),
-            (f"{PROGRAM} ctl ack show", "the policy, its state, and each member's progress"),
-        )
+    commands = (
+        (f"{PROGRAM} start 3", "a cluster of three"),
+        (
+            f"{PROGRAM} ctl ack set --replicas 2 --wait-timeout 500ms",
+            "both others must have each write",
+        ),
+        (f"{PROGRAM} kill 3", "kills one replica"),
+        (f"{PROGRAM} ctl put key value", "committed, ack policy unmet: exit status 7"),
+        (f"{PROGRAM} ctl ack set --on-timeout degrade", "falls back to a majority, and reports that"),
+        (f"{PROGRAM} ctl ack show", "the policy, its state, and each member's progress"),
     )
+    recording.explain(points, commands)

@@ -23,10 +23,10 @@ CALL_S: Final = {"order": 0.01, "stock": 0.02, "payment": 0.03}
 ELECTION_S: Final = 2.0
 """How long the nodes need to replace a leader."""
 
-Has = Literal["nothing", "locked", "reserved", "done", "undone"]
+Progress = Literal["nothing", "locked", "reserved", "done", "undone"]
 """What a service has done for the order. `nothing`: it was never asked."""
 
-_LEAVES: Final[dict[str, Has]] = {
+_PROGRESS_AFTER: Final[dict[str, Progress]] = {
     "prepare": "locked",
     "commit": "done",
     "rollback": "undone",
@@ -45,7 +45,7 @@ Outage = Literal["", "down", "cut off"]
 class Part(NamedTuple):
     """The state of a service at one moment."""
 
-    has: Has
+    has: Progress
     trouble: Outage
 
 
@@ -62,15 +62,15 @@ class Service:
     def close(self) -> None:
         self._database.close()
 
-    def has(self) -> Has:
-        found: Has = self._database.execute("SELECT has FROM part").fetchone()[0]
+    def has(self) -> Progress:
+        found: Progress = self._database.execute("SELECT has FROM part").fetchone()[0]
         return found
 
     def do(self, gid: str, model: str, branch_id: str, op: str) -> None:
         """Execute an operation. The barrier makes it idempotent."""
 
         def work(cursor: sqlite3.Cursor) -> None:
-            cursor.execute("UPDATE part SET has = ?", (_LEAVES[op],))
+            cursor.execute("UPDATE part SET has = ?", (_PROGRESS_AFTER[op],))
 
         # For the barrier, the first phase of XA is an action.
         Barrier(gid, model, branch_id, "action" if op == "prepare" else op).call(self._database, work)
@@ -81,14 +81,17 @@ class Service:
 
 
 class Shop(cluster.Cluster):
-    """`async with Shop(fault) as shop`. The fault begins after so many operations of the services. Its node
-    is a service, or the node of the coordinator that calls them."""
+    """The services and the coordinator nodes, as an async context manager.
+
+    The fault begins after `fault.after` operations of the services. It hits a service, or the coordinator
+    node that calls them.
+    """
 
     def __init__(self, fault: Fault) -> None:
         super().__init__()
         self._fault = fault
         self._operations = 0
-        self.gone = ""
+        self.unreachable = ""
         """The name of the service or node that nobody can reach."""
         self.when_broken: tuple[Part, ...] = ()
         """The states of the services when the fault began."""
@@ -109,13 +112,13 @@ class Shop(cluster.Cluster):
     @property
     def coordinator(self) -> Coordinator:
         """The first node that answers. Clients ask the next one if theirs does not."""
-        return next(node.coordinator for node in self._nodes if node.name != self.gone)
+        return next(node.coordinator for node in self._nodes if node.name != self.unreachable)
 
-    def look(self) -> tuple[Part, ...]:
+    def snapshot(self) -> tuple[Part, ...]:
         """Return the states of the services."""
         trouble: Outage = "down" if self._fault.kind == "crash" else "cut off"
         return tuple(
-            Part(service.has(), trouble if name == self.gone else "")
+            Part(service.has(), trouble if name == self.unreachable else "")
             for name, service in self._services.items()
         )
 
@@ -124,40 +127,40 @@ class Shop(cluster.Cluster):
     ) -> Result:
         """Call a service. `by` is the caller's name."""
         await asyncio.sleep(CALL_S[name])
-        if self.gone in (name, by):
+        if self.unreachable in (name, by):
             return Result.UNREACHABLE
         if op == "msg":
             return Result.DONE if self._services[name].has_committed(gid) else Result.REFUSED
         self.do(name, gid, model, branch_id, op)
-        return Result.UNREACHABLE if self.gone in (name, by) else Result.DONE
+        return Result.UNREACHABLE if self.unreachable in (name, by) else Result.DONE
 
     def do(self, name: str, gid: str, model: str, branch_id: str, op: str) -> None:
         """Let a service execute an operation. The fault may begin before the answer arrives."""
         self._services[name].do(gid, model, branch_id, op)
         self._operations += 1
         if self._operations == self._fault.after:
-            self.break_down()
+            self.begin_fault()
 
-    def break_down(self) -> None:
+    def begin_fault(self) -> None:
         """Begin the fault, unless it has begun already."""
         if self.when_broken:
             return
-        self.gone = self._fault.node
-        if self.gone not in self._services:
+        self.unreachable = self._fault.node
+        if self.unreachable not in self._services:
             executor = self._nodes[0]
-            self.gone = executor.name
+            self.unreachable = executor.name
             if self._fault.kind == "crash":
                 executor.kill()
             executor.is_cut_off = True
             asyncio.get_running_loop().call_later(ELECTION_S, self._elect)
-        self.when_broken = self.look()
+        self.when_broken = self.snapshot()
 
     def _elect(self) -> None:
         self.leader = self._nodes[1]
 
     async def repair(self) -> None:
         """End the fault."""
-        self.gone = ""
+        self.unreachable = ""
         self._nodes[0].is_cut_off = False
         if self._nodes[0].is_dead:
             self._nodes[0] = await Node(self, "n1").start()

@@ -39,7 +39,7 @@ def run_three_phase(screen: Screen) -> bool:
     }
     crash = next(fault for fault, run in runs[TWO_PHASE] if fault.kind == "crash" and len(run.blocked) == 2)
     cut = next(fault for fault, run in runs[THREE_PHASE] if run.has_diverged)
-    stories = (
+    scenes = (
         (TWO_PHASE, crash, "Two-phase commit blocks. C dies before it decides, so A and B keep their locks:"),
         (
             THREE_PHASE,
@@ -52,7 +52,7 @@ def run_three_phase(screen: Screen) -> bool:
             "But it relies on timeouts. If the network is cut, A commits and B aborts, and nobody notices:",
         ),
     )
-    for protocol, fault, text in stories:
+    for protocol, fault, text in scenes:
         screen.say(text)
         screen.show_lines(columns(_steps(play(protocol, fault))))
     screen.say("This is what each crash and each cut of one node does, at every step:")

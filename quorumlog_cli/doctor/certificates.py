@@ -8,15 +8,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from ngrpc.tls.expiry import Certificate, first_to_expire, from_pem
-from quorumlog_cli.doctor.facts import CLIENTS, PEERS, Authority, Observation
 from quorumlog_cli.doctor.findings import Finding, Section
-from quorumlog_cli.doctor.metrics import samples
+from quorumlog_cli.doctor.observations import CLIENTS, PEERS, Authority, Observation, samples
 from quorumlog_server.monitoring.certificates import EXPIRY_METRIC, PEER_METRIC, Port, Role
 
 CERTIFICATE_DAYS: Final = 14
 """A certificate that expires sooner is mentioned."""
 
-_WHOM: Final[Mapping[str, str]] = {
+_AUDIENCES: Final[Mapping[str, str]] = {
     Port.CLIENT: CLIENTS,
     Port.PEER: PEERS,
     Port.COORDINATOR: "clients of the coordinator",
@@ -38,7 +37,7 @@ def presented(connection: ssl.SSLSocket) -> list[Certificate]:
 
 
 def _verified_chain(connection: ssl.SSLSocket) -> list[Certificate]:
-    """Return nothing if this Python does not tell: the method is public only from 3.13 on."""
+    """Return the verified chain, or nothing if this Python hides it: the method is public from 3.13 on."""
     try:
         verified = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
         return from_pem("".join(each.public_bytes() for each in verified).encode())
@@ -58,42 +57,42 @@ def time_left(
     leaves = {CLIENTS: chain[0].expires_s} if chain else {}
     authorities = {Authority(each.common_name, CLIENTS, False): each.expires_s for each in chain[1:]}
     for each in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
-        whom, role = _WHOM.get(each.labels["port"], each.labels["port"]), each.labels["role"]
+        audience, role = _AUDIENCES.get(each.labels["port"], each.labels["port"]), each.labels["role"]
         if role == Role.LEAF:
-            leaves.setdefault(whom, each.value)
+            leaves.setdefault(audience, each.value)
         else:
-            authority = Authority(each.labels["common_name"], whom, role == Role.TRUSTED)
+            authority = Authority(each.labels["common_name"], audience, role == Role.TRUSTED)
             authorities.setdefault(authority, each.value)
     peer_s = numbers.get(PEER_METRIC)
     if peer_s is not None and (PEERS not in leaves or not peer_s):  # it is not listed, or it is refused
         leaves[PEERS] = peer_s
     return (
-        {whom: end_s - now_s for whom, end_s in leaves.items()},
+        {audience: end_s - now_s for audience, end_s in leaves.items()},
         {authority: end_s - now_s for authority, end_s in authorities.items()},
     )
 
 
 def diagnose_certificates(members: Mapping[str, Observation]) -> Iterator[Finding]:
-    """`members`: by name."""
+    """Yield the certificates and CAs that expire soon. `members` are by name."""
     shared: dict[tuple[Authority, str], list[str]] = {}
-    for name, seen in members.items():
-        for whom, left_s in seen.certificates_left_s.items():
+    for name, observed in members.items():
+        for audience, left_s in observed.certificates_left_s.items():
             if left_s < CERTIFICATE_DAYS * 86400:
                 yield Finding(
                     name,
-                    f"its certificate for {whom} {_end(left_s) or 'has expired, or is refused'}",
+                    f"its certificate for {audience} {_end(left_s) or 'has expired, or is refused'}",
                     "Replace the files. The member need not be restarted.",
                     Section.CERTIFICATES,
                     is_urgent=left_s <= 0,
                 )
-        for authority, left_s in seen.authorities_left_s.items():
+        for authority, left_s in observed.authorities_left_s.items():
             if left_s < CERTIFICATE_DAYS * 86400:
                 shared.setdefault((authority, _end(left_s)), []).append(name)
     for (authority, end), names in shared.items():
         use = "trusted for" if authority.is_trusted else "in the chain of the certificate for"
         yield Finding(
             ", ".join(names),
-            f"the CA {authority.name!r}, {use} {authority.whom}, {end or 'has expired'}",
+            f"the CA {authority.name!r}, {use} {authority.audience}, {end or 'has expired'}",
             _ROTATE + (" If nobody uses it any more, just remove it." if authority.is_trusted else ""),
             Section.AUTHORITIES,
             is_urgent=not end,

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from quorumlog_cli.doctor.findings import Finding, Section
-from quorumlog_cli.doctor.rejoining import diagnose_kept
+from quorumlog_cli.doctor.members import diagnose_kept
 from quorumlog_server.files import set_aside
 from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.interrupted import unfinished

@@ -15,7 +15,7 @@ from coordinator.storage.workflows import SCHEDULES
 from kvstore.client import Client, ClientError, KeyValue
 from kvstore.client.pager import Pager
 from quorumlog_cli.doctor.findings import Finding, Section
-from quorumlog_cli.doctor.metrics import samples
+from quorumlog_cli.doctor.observations import samples
 
 PAGE_KEYS: Final = 200
 RANGE_KEYS_MAX: Final = 20_000
@@ -60,14 +60,14 @@ async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> 
         read_keys += len(page)
 
 
-def _missing_request(key: str, value: bytes, last_request: str) -> str:
-    """Return the problem of a state that needs its request, and came without it; "" for all else."""
+def _missing_request(key: str, value: bytes, last_request: str) -> str | None:
+    """Return the problem of a state that needs its request, and came without it; None for all else."""
     gid = keys.gid_in(key)
     is_alone = key == keys.state_key(gid) and last_request != keys.request_key(gid)
     if not is_alone or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls
-        return ""
+        return None
     state = encoding.decode(value)
-    return schema.INCOMPLETE if "calls" in state and not encoding.is_over(state) else ""
+    return schema.INCOMPLETE if "calls" in state and not encoding.is_over(state) else None
 
 
 async def _is_newer(client: Client, key: str) -> bool:

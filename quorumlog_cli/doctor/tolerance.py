@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 from itertools import islice
 
 from kvstore.client import AckStatus
-from quorumlog_cli.doctor.facts import Facts
+from quorumlog_cli.doctor.observations import ClusterState
 from raft import AckPolicy, AckRequirement, LabelRule, Membership, bootstrap
 
 
 @dataclass(frozen=True, slots=True)
-class Survived:
+class SurvivedLosses:
     """The losses that the majority survives, or the ack policy."""
 
     members: int
@@ -24,34 +24,34 @@ class Survived:
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
-    """The names of the fields, also those of `Survived`, are in the JSON of `doctor --tolerance`."""
+    """The names of the fields, also those of `SurvivedLosses`, are in the JSON of `doctor --tolerance`."""
 
     down: list[str]
     """The members that count as lost already."""
-    majority: Survived
-    ack_policy: Survived | None
+    majority: SurvivedLosses
+    ack_policy: SurvivedLosses | None
     unlabelled: Mapping[str, list[str]]
     """The voters whose zone is unknown, by the name of the label."""
     advice: list[str]
     """Remarks on the number and the placement of the voters."""
 
 
-def find_tolerance(facts: Facts) -> Tolerance | None:
+def find_tolerance(state: ClusterState) -> Tolerance | None:
     """Return None unless there is one cluster with a leader."""
-    statuses = [seen.status for seen in facts.seen if seen.status is not None and seen.status.leader]
-    if not facts.members or len({status.header.cluster_id for status in statuses}) != 1:
+    statuses = [status for status in state.statuses if status.leader]
+    if not state.members or len({status.header.cluster_id for status in statuses}) != 1:
         return None
     membership = Membership(
-        voters=frozenset(each.member_id for each in facts.members if not each.is_learner),
-        learners=frozenset(each.member_id for each in facts.members if each.is_learner),
+        voters=frozenset(each.member_id for each in state.members if not each.is_learner),
+        learners=frozenset(each.member_id for each in state.members if each.is_learner),
     )
     running = {status.header.member_id for status in statuses}
-    if facts.acks is not None:
-        membership = _with_acks(membership, facts.acks)
+    if state.acks is not None:
+        membership = _with_acks(membership, state.acks)
         # The leader knows best: this machine may not reach every member.
-        running = {each.member_id for each in facts.acks.members if each.is_heard} or running
+        running = {each.member_id for each in state.acks.members if each.is_heard} or running
     down = membership.members - running
-    names = {each.member_id: each.name or f"{each.member_id:x}" for each in facts.members}
+    names = state.names
     majority = _survived(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).majority)
     policy = _survived(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).policy)
     return Tolerance(
@@ -90,16 +90,16 @@ def _with_acks(membership: Membership, acks: AckStatus) -> Membership:
     return replace(membership, labels=labels, ack=replace(membership.ack, policy=AckPolicy(required)))
 
 
-def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> Survived:
-    """`tolerance` returns how many more members can fail after the given ones."""
+def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> SurvivedLosses:
+    """Return which losses are survived. `tolerance` says how many more members can fail after a given set."""
     survived = {}
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
         unlabelled = membership.members.difference(*zones.values())  # they may be in any zone
         survived[label] = {value: tolerance(zone | unlabelled) >= 0 for value, zone in sorted(zones.items())}
-    return Survived(tolerance(frozenset()), survived)
+    return SurvivedLosses(tolerance(frozenset()), survived)
 
 
-def _describe(losses: Survived) -> str:
+def _describe(losses: SurvivedLosses) -> str:
     count = losses.members
     if count < 0:
         return "lacks members already"
@@ -127,9 +127,9 @@ def _better_placements(membership: Membership) -> Iterator[str]:
     zones come before a new one."""
     labels, new_id = dict(membership.labels), max(membership.members) + 1
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
-        places = {value: f"{label} {value}" for value in sorted(zones)}
-        places[f"{max(zones)}+"] = f"a new {label}"  # any value that no member has
-        for target, place in places.items():
+        addresses = {value: f"{label} {value}" for value in sorted(zones)}
+        addresses[f"{max(zones)}+"] = f"a new {label}"  # any value that no member has
+        for target, place in addresses.items():
             for source, zone in sorted(zones.items()):
                 for voter in zone & membership.voters:
                     moved = tuple((dict(labels[voter]) | {label: target}).items())

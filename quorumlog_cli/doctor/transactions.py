@@ -1,15 +1,23 @@
-"""Diagnoses the distributed transactions of a running cluster."""
+"""Diagnoses the distributed transactions of a running cluster, and finds workflow functions without a
+worker."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Final
 
-from quorumlog_cli.doctor.facts import Facts
+from coordinator.storage.workflows import RunState
 from quorumlog_cli.doctor.findings import Finding, Section
-from quorumlog_cli.doctor.workers import diagnose_workers
+from quorumlog_cli.doctor.observations import ClusterState, UnservedFunction, samples
+from quorumlog_server.monitoring.transactions import FUNCTION_WORKERS, UNFINISHED
 
 FAILING_S = 300.0
 """Once a service has been failing for this long, the transactions that wait for it need attention."""
+SERVICES_MAX: Final = 10
+FUNCTIONS_MAX: Final = 5
+"""The most that are named: services in all, and functions of each."""
 
 
 def diagnose_closed(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
@@ -27,15 +35,15 @@ def diagnose_closed(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Find
         )
 
 
-def diagnose_transactions(facts: Facts) -> Iterator[Finding]:
-    if not facts.may_read_records:
+def diagnose_transactions(state: ClusterState) -> Iterator[Finding]:
+    if not state.may_read_records:
         yield Finding(
             "",
             "distributed transactions were not fully examined: this user may not read their records",
             "To examine them: quorumlog doctor --user root",
             is_urgent=False,
         )
-    if facts.is_paused:
+    if state.is_paused:
         yield Finding(
             "",
             "distributed transactions are paused, since they came from a backup",
@@ -43,7 +51,7 @@ def diagnose_transactions(facts: Facts) -> Iterator[Finding]:
             Section.TRANSACTIONS,
         )
         return  # anything else would describe the time of the backup
-    for service in facts.failing:
+    for service in state.failing:
         waiting = f", and {service.waiting:,} transactions wait for it" if service.waiting else ""
         yield Finding(
             service.address,
@@ -54,9 +62,11 @@ def diagnose_transactions(facts: Facts) -> Iterator[Finding]:
             Section.TRANSACTIONS,
             is_urgent=service.for_s >= FAILING_S,
         )
-    yield from diagnose_workers(facts)
-    counted = [int(seen.metrics.get("quorumlog_transactions_attention", 0)) for seen in facts.seen]
-    if attention := max(facts.attention, *counted, 0):
+    yield from diagnose_workers(state)
+    counted = [
+        int(observed.metrics.get("quorumlog_transactions_attention", 0)) for observed in state.observations
+    ]
+    if attention := max(state.attention, *counted, 0):
         yield Finding(
             "",
             f"{attention:,} distributed {'transaction needs' if attention == 1 else 'transactions need'}"
@@ -68,3 +78,49 @@ def diagnose_transactions(facts: Facts) -> Iterator[Finding]:
 
 def _duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} minutes" if seconds >= 120 else f"{seconds:.0f} seconds"
+
+
+def reported_unserved(metrics: str) -> list[UnservedFunction]:
+    """Return the functions for which a member's metrics have no worker."""
+    counts = {
+        (each.labels["service"], each.labels["function"], each.labels["state"]): int(each.value)
+        for each in samples(metrics, UNFINISHED, "service", "function", "state")
+    }
+    found = []
+    for each in samples(metrics, FUNCTION_WORKERS, "service", "function"):
+        if not each.value:
+            name = each.labels["service"], each.labels["function"]
+            numbers = {state: counts.get((*name, state), 0) for state in RunState}
+            found.append(UnservedFunction(*name, numbers[RunState.QUEUED], sum(numbers.values())))
+    return found
+
+
+def diagnose_workers(state: ClusterState) -> Iterator[Finding]:
+    """Yield a finding for each service. A member without a leader gets no heartbeats, so it cannot tell."""
+    informed = [observed for observed in state.observations if observed.status and observed.status.leader]
+    services: dict[str, list[UnservedFunction]] = {}
+    for each in next((observed.unserved for observed in informed if observed.unserved is not None), ()):
+        services.setdefault(each.service, []).append(each)
+    for service, functions in islice(services.items(), SERVICES_MAX):
+        queued = sum(each.queued for each in functions)
+        yield Finding(
+            f"service {service}",
+            f"no running worker defines {_names(functions)}. {_consequence(functions, queued)}",
+            "Start a worker with that code. To see the workers and queues: "
+            f"quorumlog tx functions --service {shlex.quote(service)}",
+            Section.WORKERS,
+            is_urgent=queued > 0,
+        )
+
+
+def _names(functions: Sequence[UnservedFunction]) -> str:
+    names = ", ".join(each.function or "its workflows" for each in functions[:FUNCTIONS_MAX])
+    return names + (" and more" if len(functions) > FUNCTIONS_MAX else "")
+
+
+def _consequence(functions: Sequence[UnservedFunction], queued: int) -> str:
+    if queued:
+        return f"Workflows that are queued for a worker: {queued:,}"
+    if unfinished := sum(each.unfinished for each in functions):
+        return f"Workflows that will need a worker: {unfinished:,}"
+    return "Until one does, its schedules start nothing"

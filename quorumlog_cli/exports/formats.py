@@ -109,7 +109,7 @@ class Reader:
 
     def __init__(self, file: BinaryIO) -> None:
         self._json = JsonStream(file)
-        self._place = (1, 1)
+        self._position = (1, 1)
         """Where the object begins that is being read."""
         self._open_exports = 0
         self._revision: object = None
@@ -141,7 +141,7 @@ class Reader:
 
     def _top_object(self) -> Iterator[Entry]:
         """Read a line of an export, or the whole output of etcdctl."""
-        place = self._place = self._json.place()
+        position = self._position = self._json.position()
         fields: dict[str, Any] = {}
         for name in self._json.fields():
             if name == ENCODING_FIELD:
@@ -152,7 +152,7 @@ class Reader:
             fields[name] = None
             if name == "kvs":
                 yield from self._etcdctl_entries()
-                self._place = place
+                self._position = position
             elif name == "header":
                 self._header()
             else:
@@ -262,11 +262,11 @@ class Reader:
             self.leases[lease].revisions = tuple(
                 each for each in named if type(each) is int and 0 < each < 2**63
             )
-        return Entry(self._place[0], key, value, lease)
+        return Entry(self._position[0], key, value, lease)
 
     def _object(self, names: Collection[str]) -> dict[str, Any]:
         self._json.peek()
-        self._place = self._json.place()
+        self._position = self._json.position()
         fields: dict[str, Any] = {}
         for name in self._json.fields():
             if name == _VERSION_FIELD:
@@ -321,4 +321,4 @@ class Reader:
         return self._error(f'"{name}" must be a string in double quotes, or {{"base64":"..."}}')
 
     def _error(self, reason: str) -> InvalidFile:
-        return self._json.error(reason, self._place)
+        return self._json.error(reason, self._position)

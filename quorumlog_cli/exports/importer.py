@@ -174,7 +174,7 @@ class Importer:
 
 
 def _last_of_each_key(batch: list[Entry]) -> list[Entry]:
-    """A txn must not put a key twice. The later entry wins, as it does in separate txns."""
+    """Keep only the last entry of each key, since a txn must not put a key twice."""
     return list({entry.key: entry for entry in batch}.values())
 
 

@@ -46,12 +46,12 @@ class JsonStream:
         self._is_after_return = False
         self.line = 1
 
-    def place(self) -> tuple[int, int]:
+    def position(self) -> tuple[int, int]:
         """Return the current line and column."""
         return self.line, self._at - self._line_start + 1
 
-    def error(self, reason: str, place: tuple[int, int] | None = None) -> InvalidFile:
-        line, column = place or self.place()
+    def error(self, reason: str, position: tuple[int, int] | None = None) -> InvalidFile:
+        line, column = position or self.position()
         return InvalidFile(f"line {line}, column {column}: {reason}")
 
     def peek(self) -> str:
@@ -124,10 +124,10 @@ class JsonStream:
             raise self.expected(f"'{opening}'")
         while not self.take(closing):
             yield
-            line, place = self.line, self.place()
+            line, position = self.line, self.position()
             if not self.take(",") and self.peek() != closing:
                 if self.line > line and self.peek():  # the mistake is at the end of the earlier line
-                    raise self.error(f"expected ',' or '{closing}'", place)
+                    raise self.error(f"expected ',' or '{closing}'", position)
                 raise self.expected(f"',' or '{closing}'")
 
     def _string(self) -> str:

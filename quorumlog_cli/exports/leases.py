@@ -38,7 +38,7 @@ class ImportLeases:
     def __init__(
         self, client: Client, in_file: Mapping[int, FileLease], *, user: str, skips_missing: bool
     ) -> None:
-        """With `skips_missing`, the leases of the cluster are used as they are, and none is granted."""
+        """Prepare for the leases `in_file`. With `skips_missing`, none is granted or renewed."""
         self._client = client
         self._in_file = in_file
         self._skips_missing = skips_missing

@@ -44,7 +44,7 @@ class Origin:
     """The origin of the leases of one file."""
 
     def __init__(self, client: Client, in_file: Mapping[int, FileLease], user: str) -> None:
-        """`user`: the name in the login or the certificate of `client`, or ""."""
+        """Prepare to query `client`. `user` is the name in its login or certificate, if any."""
         self._client = client
         self._user = user
         self._in_file = in_file
@@ -56,7 +56,8 @@ class Origin:
         self._scanning = asyncio.Lock()
 
     async def is_local(self, lease: int, key: bytes) -> bool:
-        """`key` has the lease in the file. Raises ClientError."""
+        """Return whether a lease, which `key` has in the file, comes from this cluster. Raises
+        ClientError."""
         in_file = self._in_file[lease]
         if in_file.cluster_id and not self._cluster_id:
             self._source = await source_of(self._client._calls)
@@ -115,7 +116,7 @@ class Origin:
         return []
 
     async def _is_quorumlog(self) -> bool:
-        """If not, a scan must read the values too: with `keys_only`, etcd 3.7 reports no leases."""
+        """Return whether the server is quorumlog. With `keys_only`, etcd 3.7 reports no leases."""
         with suppress(RequestRefused):  # some releases of etcd answer only root
             return bool((await self._client._calls.read(STATUS, StatusRequest(), None)).release)
         return False

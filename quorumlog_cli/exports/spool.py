@@ -31,12 +31,12 @@ class Spool:
         self.largest: Entry | None = None
 
     def add(self, entry: Entry) -> None:
-        """Raises UsageError if there is no room."""
+        """Append an entry. Raises UsageError if the disk is full."""
         head = _HEAD.pack(entry.line, len(entry.key), len(entry.value), entry.lease)
         try:
             self._file.write(head + entry.key + entry.value)
         except OSError as error:
-            raise _no_room(error) from None
+            raise _spool_error(error) from None
         self.count += 1
         if self.largest is None or entry.size_bytes > self.largest.size_bytes:
             self.largest = entry
@@ -45,7 +45,7 @@ class Spool:
         try:
             self._file.seek(0)  # which writes what is still buffered
         except OSError as error:
-            raise _no_room(error) from None
+            raise _spool_error(error) from None
         for _ in range(self.count):
             line, key_bytes, value_bytes, lease = _HEAD.unpack(self._file.read(_HEAD.size))
             yield Entry(line, self._file.read(key_bytes), self._file.read(value_bytes), lease)
@@ -55,5 +55,5 @@ class Spool:
             self._file.close()
 
 
-def _no_room(error: OSError) -> UsageError:
+def _spool_error(error: OSError) -> UsageError:
     return UsageError(f"cannot write a temporary file: {error.strerror}. Set TMPDIR to a directory with room")

@@ -39,7 +39,7 @@ class Unsupported(ValueError):
 
 
 def request_from(message: KeyRequest) -> Request:
-    """Raises Unsupported. A read of a past revision becomes a serializable one: it may be stale."""
+    """Convert a request. A read of a past revision becomes a serializable one. Raises Unsupported."""
     if isinstance(message, rpc_pb2.TxnRequest):
         success, failure = (
             tuple(_single_request(_chosen(op, "request")) for op in branch)

@@ -1,4 +1,4 @@
-"""Makes etcd v3 calls on plain gRPC channels.
+"""Makes etcd v3 calls on plain gRPC channels, and records their outcomes in a history.
 
 The project's own client would retry and ask other members, but a history must record single attempts.
 """
@@ -6,16 +6,29 @@ The project's own client would retry and ask other members, but a history must r
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from types import TracebackType
+import re
+import time
+from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeVar
 
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from kvstore.checking.history import (
+    Compare,
+    Delete,
+    Operation,
+    Put,
+    PutResult,
+    Range,
+    Request,
+    Txn,
+    is_answer_known,
+)
 from kvstore.pb import rpc_pb2
 from ngrpc.fallback.grpcio_loops import ignore_poller_errors
+from quorumlog_cli.history.messages import result_from
 
 Reply = TypeVar("Reply", bound=Message)
 
@@ -36,6 +49,8 @@ CHANNEL_OPTIONS = [
 ]
 ALL = b"\0"
 """As key and as range_end, this means every key."""
+_REVISION = re.compile(r"revision (\d+)\)$")
+"""Found at the end of the error for a write that is committed but does not yet satisfy the ack policy."""
 
 
 def raw(data: bytes) -> bytes:
@@ -72,9 +87,7 @@ class Rpc:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
@@ -142,3 +155,93 @@ class Rpc:
     ) -> rpc_pb2.RangeResponse:
         request = rpc_pb2.RangeRequest(key=ALL, range_end=ALL, revision=revision, serializable=serializable)
         return await self.range(request, timeout_s)
+
+
+async def perform(rpc: Rpc, operation: Operation, timeout_s: float) -> None:
+    """Make the call, and record its outcome in `operation`."""
+    try:
+        reply = await _send(rpc, operation.request, timeout_s)
+    except grpc.aio.AioRpcError as error:
+        _record_error(operation, error)
+        return
+    operation.return_ns = time.monotonic_ns()
+    operation.outcome = "ok"
+    operation.revision = reply.header.revision
+    operation.result = result_from(reply, operation.request)
+
+
+def _record_error(operation: Operation, error: grpc.aio.AioRpcError) -> None:
+    """Record an error. If it says that a put is committed, the outcome is `ok`, and the error is recorded
+    too."""
+    applied_status = applied(error)
+    operation.error = f"{error.code().name}: {error.details()} (applied: {applied_status})"
+    match = _REVISION.search(error.details() or "") if applied_status == "yes" else None
+    if match is not None and is_answer_known(operation.request):
+        operation.outcome, operation.revision, operation.result = "ok", int(match[1]), PutResult()
+    elif is_certainly_not_applied(error) or isinstance(operation.request, Range):
+        operation.outcome = "fail"
+    else:
+        operation.gave_up_ns = time.monotonic_ns()
+        return
+    operation.return_ns = time.monotonic_ns()
+
+
+async def _send(rpc: Rpc, request: Request, timeout_s: float) -> Any:
+    message = _to_protobuf(request)
+    if isinstance(request, Put):
+        return await rpc.put(message, timeout_s)
+    if isinstance(request, Delete):
+        return await rpc.delete_range(message, timeout_s)
+    if isinstance(request, Range):
+        return await rpc.range(message, timeout_s)
+    return await rpc.txn(message, timeout_s)
+
+
+def _to_protobuf(request: Request) -> Any:
+    if isinstance(request, Put):
+        return rpc_pb2.PutRequest(key=request.key, value=request.value, prev_kv=request.prev_kv)
+    if isinstance(request, Delete):
+        return rpc_pb2.DeleteRangeRequest(
+            key=request.key, range_end=request.range_end, prev_kv=request.prev_kv
+        )
+    if isinstance(request, Range):
+        return rpc_pb2.RangeRequest(
+            key=request.key, range_end=request.range_end, serializable=request.serializable
+        )
+    assert isinstance(request, Txn), type(request).__name__
+    return rpc_pb2.TxnRequest(
+        compare=[_compare_to_protobuf(compare) for compare in request.compares],
+        success=[_op_to_protobuf(op) for op in request.success],
+        failure=[_op_to_protobuf(op) for op in request.failure],
+    )
+
+
+def _op_to_protobuf(op: Put | Delete | Range) -> rpc_pb2.RequestOp:
+    if isinstance(op, Put):
+        return rpc_pb2.RequestOp(request_put=_to_protobuf(op))
+    if isinstance(op, Delete):
+        return rpc_pb2.RequestOp(request_delete_range=_to_protobuf(op))
+    return rpc_pb2.RequestOp(request_range=_to_protobuf(op))
+
+
+def _compare_to_protobuf(compare: Compare) -> rpc_pb2.Compare:
+    if isinstance(compare.expected, bytes):
+        return rpc_pb2.Compare(target="VALUE", key=compare.key, value=compare.expected)
+    message = rpc_pb2.Compare(target=compare.target.upper(), key=compare.key)
+    field = {"create": "create_revision", "mod": "mod_revision", "version": "version"}[compare.target]
+    setattr(message, field, compare.expected)
+    return message
+
+
+async def past(rpc: Rpc, revisions: Sequence[int]) -> dict[int, dict[bytes, bytes | None]]:
+    """Return the changes of each of the revisions, from the store's own history."""
+    records = {}
+    for revision in revisions:
+        before, after = [
+            {kv.key: kv for kv in (await rpc.read_all(revision=at)).kvs}
+            for at in (max(revision - 1, 1), revision)
+        ]
+        changed: dict[bytes, bytes | None] = {key: None for key in before.keys() - after.keys()}
+        changed.update((key, kv.value) for key, kv in after.items() if kv.mod_revision == revision)
+        records[revision] = changed
+    return records

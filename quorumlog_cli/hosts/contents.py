@@ -1,7 +1,13 @@
-"""The settings of a member, and the variables of a client. deploy/install.sh knows the same paths."""
+"""Writes and edits the settings of a member, and the variables of a client.
+
+Users may have edited these files, so each later edit keeps all other lines. Each is idempotent.
+deploy/install.sh knows the same paths.
+"""
 
 from __future__ import annotations
 
+import re
+import tomllib
 from collections.abc import Sequence
 from typing import Final
 
@@ -15,6 +21,9 @@ _METRICS_PORT: Final = FIRST_PORT + 2
 
 ENDPOINT_PORTS: Final = {"QUORUMLOG_ENDPOINTS": _CLIENT_PORT, "QUORUMLOG_COORDINATOR": _COORDINATOR_PORT}
 """The variables of a client that list the members."""
+_STRING: Final = r""""[^"\n]*"|'[^'\n]*'"""
+_VALUE: Final = rf"""{_STRING}|\[(?:{_STRING}|#.*+|[^]"'#])*\]"""
+"""A string of TOML, or an array of strings."""
 
 
 def listener(host: Host) -> Host:
@@ -91,3 +100,51 @@ export QUORUMLOG_CERT="$quorumlog_folder/client.crt"
 export QUORUMLOG_KEY="$quorumlog_folder/client.key"
 unset quorumlog_folder
 """
+
+
+def settings_with_metrics(text: str, host: Host) -> str:
+    """Open the port for metrics, unless the settings have decided on one. Raises ValueError."""
+    return text if "listen-metrics-urls" in tomllib.loads(text) else text + metrics_setting(host)
+
+
+def settings_of_moved_host(text: str, old: Host, new: Host, members: Sequence[Host]) -> str:
+    """Return settings with which the member founds no cluster, even on an empty disk. Raises ValueError."""
+    text = _moved(text, _setting("listen-[a-z]+-urls"), old, listener(new))
+    text = _moved(text, _setting("(?:initial-)?advertise-[a-z]+-urls"), old, new)
+    text = re.sub(_setting("initial-cluster"), initial_cluster(members), text)
+    text = re.sub(_setting("initial-cluster-state"), 'initial-cluster-state = "existing"', text)
+    settings = tomllib.loads(text)
+    if f"//{new.url_host}:" not in str(settings.get("initial-advertise-peer-urls")):
+        raise ValueError(f"set initial-advertise-peer-urls to {new.address}, since it lacks {old.address}")
+    if "initial-cluster-state" not in settings:
+        raise ValueError('add initial-cluster-state = "existing"')
+    return text
+
+
+def settings_with_moved_peer(text: str, old: Host, new: Host) -> str:
+    return _moved(text, _setting("initial-cluster"), old, new)
+
+
+def variables_with_moved_host(text: str, old: Host, new: Host) -> str:
+    return _moved(text, rf"(?m)^export (?:{'|'.join(ENDPOINT_PORTS)})=.*", old, new)
+
+
+def variables_with_hosts(text: str, added: Sequence[Host], members: Sequence[Host]) -> str:
+    """Add hosts to the endpoints. A list that names no member, but a load balancer for example, stays."""
+
+    def extended(line: re.Match[str]) -> str:
+        port, urls = ENDPOINT_PORTS[line[1]], line[2].split(",")
+        if any(each.url(port) in urls for each in members):
+            urls += [each.url(port) for each in added if each.url(port) not in urls]
+        return f"export {line[1]}='{','.join(urls)}'"
+
+    return re.sub(rf"(?m)^export ({'|'.join(ENDPOINT_PORTS)})='([^']*)'", extended, text)
+
+
+def _setting(name: str) -> str:
+    return rf"(?m)^[ \t]*{name}[ \t]*=[ \t]*(?:{_VALUE})"
+
+
+def _moved(text: str, pattern: str, old: Host, new: Host) -> str:
+    """Replace the host of URLs wherever `pattern` matches."""
+    return re.sub(pattern, lambda found: found[0].replace(f"//{old.url_host}:", f"//{new.url_host}:"), text)

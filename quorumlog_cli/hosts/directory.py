@@ -9,7 +9,7 @@ Members and clients have different CAs, so that a client cannot pose as a member
 found the cluster. Later ones can only join it.
 
 A folder is written once, and then belongs to the user. Later runs edit only the lines that they are about
-(edits.py). They replace a certificate and keep its key, so the two match at every moment.
+(contents.py). They replace a certificate and keep its key, so the two match at every moment.
 
 A run first computes all changes, so bad input changes nothing. Then it writes each new folder or changed file
 under `.partial`, syncs it, and renames it, beginning with ca/. So after a crash each is complete or as it was
@@ -32,9 +32,8 @@ from itertools import combinations, product
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
-from quorumlog_cli.hosts import edits
+from quorumlog_cli.hosts import contents
 from quorumlog_cli.hosts.certificates import Authority, KeyPair
-from quorumlog_cli.hosts.contents import client_variables, member_settings, metrics_setting
 from quorumlog_cli.hosts.names import Host, checked_address
 from raft import sync_file, sync_path
 
@@ -153,12 +152,12 @@ def configure(
         with _blaming(directory / "ca"):
             for host in dict.fromkeys([*present, *hosts] if load_balancers or has_metrics else hosts):
                 if host in present:
-                    edit = partial(edits.settings_with_metrics, host=host) if has_metrics else None
+                    edit = partial(contents.settings_with_metrics, host=host) if has_metrics else None
                     changes.append(_updated_host(directory, cluster, host, edit, host_files))
                 else:
                     changes.append(_new_host(directory, cluster, host, members, host_files))
             added = [host for host in hosts if host not in present]
-            edit = partial(edits.variables_with_hosts, added=added, members=members)
+            edit = partial(contents.variables_with_hosts, added=added, members=members)
             updated = _updated_clients(directory, cluster, edit) if added else {}
             for name in dict.fromkeys([ADMIN, ARCHIVE_HOST, *clients, *updated]):
                 changes.append(updated.get(name) or _client(directory, cluster, name, members, host_files))
@@ -179,11 +178,11 @@ def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Ch
         if old == new:
             return [_updated_host(directory, cluster, new, None, host_files)]
         members = _members(cluster, others, [new])
-        edit = partial(edits.variables_with_moved_host, old=old, new=new)
+        edit = partial(contents.variables_with_moved_host, old=old, new=new)
         changes = list(_updated_clients(directory, cluster, edit).values())
-        edit = partial(edits.settings_with_moved_peer, old=old, new=new)
+        edit = partial(contents.settings_with_moved_peer, old=old, new=new)
         changes += [_updated_host(directory, cluster, each, edit, host_files) for each in others]
-        edit = partial(edits.settings_of_moved_host, old=old, new=new, members=members)
+        edit = partial(contents.settings_of_moved_host, old=old, new=new, members=members)
         changes.append(_updated_host(directory, cluster, new, edit, host_files))
         _write(directory, changes)
         return changes
@@ -299,9 +298,9 @@ def _new_host(
     is_founder = host in cluster.founders
     listed = cluster.founders if is_founder else members
     pair = cluster.members_ca.issue_for_member(host.name, cluster.addresses(host))
-    settings = member_settings(host, listed, cluster.cluster_token, is_founder=is_founder)
+    settings = contents.member_settings(host, listed, cluster.cluster_token, is_founder=is_founder)
     if cluster.has_metrics:
-        settings += metrics_setting(host)
+        settings += contents.metrics_setting(host)
     files = {
         **_pair_files("member", pair),
         "members-ca.crt": cluster.members_ca.pem.certificate,
@@ -368,7 +367,7 @@ def _client(
     files = {
         **_pair_files("client", pair),
         "members-ca.crt": cluster.members_ca.pem.certificate,
-        "env": client_variables(members, cluster.operator_token if name == ADMIN else "").encode(),
+        "env": contents.client_variables(members, cluster.operator_token if name == ADMIN else "").encode(),
     }
     if name == ARCHIVE_HOST:
         files |= {each: host_files[each] for each in _ARCHIVER_FILES}

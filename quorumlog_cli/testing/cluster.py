@@ -28,21 +28,20 @@ from typing import Any, Final, Self, TypeVar
 from kvstore.client import Client, SyncClient
 from kvstore.client.arguments import to_bytes
 from quorumlog_cli.cluster import disk, faults
+from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.cluster.node import ClusterError, Node, State
 from quorumlog_cli.cluster.numbering import SIZE_MAX
-from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import Nodes
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.testing import control, verdict
 from quorumlog_cli.testing.client_links import ClientLink
 from quorumlog_cli.testing.control import TIMEOUT_S
-from quorumlog_cli.testing.exchanges import Interceptor, Loss
+from quorumlog_cli.testing.exchanges import Interceptor, Loss, WithoutFaults
 from quorumlog_cli.testing.participant_links import ParticipantLinks
 from quorumlog_cli.testing.peer_links import PeerLinks
 from quorumlog_cli.testing.recorder import Recorder
 from quorumlog_cli.testing.requests import OPERATIONS
 from quorumlog_cli.testing.warnings import FaultNotInjected, StaleRead
-from quorumlog_cli.testing.without_faults import WithoutFaults
 
 T = TypeVar("T")
 
@@ -200,7 +199,7 @@ class LocalCluster:
         directory = self._directory or self._resources.enter_context(scratch_directory())
         if (directory / "n1").exists():
             raise ValueError(f"{directory} has the files of another cluster")
-        disk.check_room(directory, self._size, self._flags)
+        disk.check_space(directory, self._size, self._flags)
         self._processes = self._resources.enter_context(Nodes(directory, self._size))
         members = self._processes.members
         self.nodes = tuple(map(LocalNode, members))

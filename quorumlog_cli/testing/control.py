@@ -79,12 +79,10 @@ async def confirmed_leader(nodes: Sequence[Node], timeout_s: float) -> Node:
 
 async def wait_until_caught_up(nodes: Sequence[Node]) -> None:
     """Wait until each running node has served a linearizable read."""
-    deadline = time.monotonic() + TIMEOUT_S
     running = [node for node in nodes if node.state == "running"]
-    answers = await asyncio.gather(*(probe.ask_node(node, deadline, linearizable=True) for node in running))
-    for node, answer in zip(running, answers, strict=True):
+    for number, answer in (await probe.ask_all(running, TIMEOUT_S, linearizable=True)).items():
         if isinstance(answer, probe.NotServing):
-            raise ClusterError(f"{node.name} does not serve: {answer.reason}")
+            raise ClusterError(f"n{number} does not serve: {answer.reason}")
 
 
 async def empty_store(nodes: Sequence[Node]) -> int:

@@ -1,22 +1,26 @@
-"""A request on its way through a client link, and what can be done to it: lose it, or delay it."""
+"""A request on its way through a client link, and the interceptor that may lose or delay it."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import closing, suppress
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import ContextDecorator, closing, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 from weakref import WeakKeyDictionary
 
 from quorumlog_cli.cluster.relay import Splice
-from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.connections import Connection, Sent
-from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.requests import Call, Forward, Reply, Request
 from quorumlog_cli.testing.responses import Response
 
 LATE_RESPONSE_S_MAX: Final = 2.0
 """How long a request whose client has left may take. One for a lock can wait forever."""
+WITHOUT_FAULTS_DEPTH: Final = ContextVar("without_faults", default=0)
+"""How many `without_faults` blocks enclose the running code. It tells a block's own calls from a worker's."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,7 +46,7 @@ class Loss:
 
 
 class Conversation:
-    """What a link knows about one connection."""
+    """The state that a client link keeps for one connection."""
 
     def __init__(self, splice: Splice, node_port: int) -> None:
         self.splice = splice
@@ -71,7 +75,7 @@ class Exchange:
 
     @property
     def is_awaited(self) -> bool:
-        """For a request that is held: whether its client still waits for the response."""
+        """Whether the client of a held request still waits for the response."""
         conversation = self.conversation
         return not conversation.splice.far.is_closing() and conversation.connection.is_open(self.sent.stream)
 
@@ -89,10 +93,7 @@ class Exchange:
         return True
 
     async def deliver(self) -> Response | None:
-        """Like `release`, but the node gets the request even if the client has given up, as from a queue.
-
-        In that case, return the response.
-        """
+        """Forward what was held, even if the client has given up. In that case, return the response."""
         if self.release():
             return None
         data, connection = self.sent.alone(), Connection()
@@ -119,17 +120,50 @@ class Interceptor:
         """End such a block."""
 
     async def before_request(self, exchange: Exchange) -> None:
-        """The request is forwarded when this returns, unless it is held or its connection is reset."""
+        """Called before a request is forwarded. May hold it, or reset its connection."""
 
     async def before_response(self, exchange: Exchange) -> None:
-        """The first bytes of the response are forwarded when this returns, unless the connection is reset."""
+        """Called before the first bytes of a response are forwarded. May reset the connection."""
 
     async def before_message(self, exchange: Exchange, response: Response) -> None:
-        """The same for the last bytes of a response, and of each message of a stream."""
+        """Called before the last bytes of a response, or of a streamed message, are forwarded."""
 
     async def after_message(self, exchange: Exchange, response: Response) -> None:
-        """It is now decided whether the client gets the message: it does unless the connection was reset."""
+        """Called once the client is certain to get the message, or the connection has been reset."""
 
     async def call(self, call: Call, forward: Forward) -> Reply:
         """Return what the caller of a service gets."""
         return await forward()
+
+
+class WithoutFaults(ContextDecorator):
+    """The context manager of `LocalCluster.without_faults`, for `with` and `async with`."""
+
+    def __init__(
+        self, interceptor: Interceptor, submit: Callable[[Coroutine[Any, Any, None]], Future[None]]
+    ) -> None:
+        self._interceptor = interceptor
+        self._submit = submit
+
+    def __enter__(self) -> None:
+        self._submit(self._interceptor.pause(blocks_loop=_is_on_loop())).result()
+        WITHOUT_FAULTS_DEPTH.set(WITHOUT_FAULTS_DEPTH.get() + 1)
+
+    def __exit__(self, *_: object) -> None:
+        WITHOUT_FAULTS_DEPTH.set(WITHOUT_FAULTS_DEPTH.get() - 1)
+        self._submit(self._interceptor.resume()).result()
+
+    async def __aenter__(self) -> None:
+        await asyncio.wrap_future(self._submit(self._interceptor.pause(blocks_loop=False)))
+        WITHOUT_FAULTS_DEPTH.set(WITHOUT_FAULTS_DEPTH.get() + 1)
+
+    async def __aexit__(self, *_: object) -> None:
+        self.__exit__()
+
+
+def _is_on_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

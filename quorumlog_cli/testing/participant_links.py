@@ -20,8 +20,8 @@ import aiohttp
 from aiohttp import web
 
 from ngrpc.sockets.forks import close_socket_on_fork
-from quorumlog_cli.testing.calls import Call, Reply
 from quorumlog_cli.testing.exchanges import Interceptor
+from quorumlog_cli.testing.requests import Call, Reply
 
 SHUTDOWN_S: Final = 0.1
 """How long calls in flight may delay the end of the cluster."""

@@ -24,7 +24,7 @@ class PeerLinks:
         """Has no entry for a node that is stopped or still starting."""
 
     def inject(self, requests: faults.Requests) -> None:
-        """Raises ClusterError."""
+        """Record the requests, and send them to the running nodes. Raises ClusterError."""
         with self._lock:
             for node, request in requests.items():
                 self._active[node] = [] if request["op"] == "heal" else [*self._active[node], request]
@@ -37,7 +37,7 @@ class PeerLinks:
             self._unsent.pop(node, None)
 
     def node_started(self, node: Node) -> None:
-        """Raises ClusterError."""
+        """Send a restarted node its active faults. Raises ClusterError."""
         with self._lock:
             self._unsent[node] = list(self._active[node])
         self.flush()

@@ -19,7 +19,7 @@ from kvstore.client.connection import SPARED_TRAILER, Method
 from kvstore.client.errors import AppliedWithFault
 from kvstore.client.failover import Failover
 from quorumlog_cli.history.messages import KeyRequest, Unsupported, request_from, result_from
-from quorumlog_cli.testing import without_faults
+from quorumlog_cli.testing.exchanges import WITHOUT_FAULTS_DEPTH
 
 OPERATIONS_MAX: Final = 1_000_000
 """About a gigabyte with small values. A longer history is not checked."""
@@ -30,7 +30,7 @@ class Recorder:
     """The history of all clients of one cluster. It is thread-safe."""
 
     def __init__(self, start_revision: int = 0) -> None:
-        """`start_revision`: the changes up to this revision were made before the recording."""
+        """Begin a history. The changes up to `start_revision` precede it."""
         self.start_revision = start_revision
         self.historical_reads: set[int] = set()
         """The ids of the reads that asked for a past revision."""
@@ -57,7 +57,7 @@ class Recorder:
     async def record(self, send: Any, method: Method[Any], message: Any, *args: Any, **options: Any) -> Any:
         """Call `send`, a method of `Failover`, with the other arguments."""
         call = object()
-        if without_faults.DEPTH.get():
+        if WITHOUT_FAULTS_DEPTH.get():
             self.exempt[call] = message
         try:
             return await self._record(partial(send, method, message, *args, **options), message)

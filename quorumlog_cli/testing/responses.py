@@ -1,4 +1,4 @@
-"""What a node tells a client, alike for gRPC and JSON."""
+"""Parses a node's response, in gRPC or JSON, and summarizes it."""
 
 from __future__ import annotations
 

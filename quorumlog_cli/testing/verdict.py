@@ -47,8 +47,8 @@ class Inconclusive(AssertionError):
         return f"cannot judge whether the history is linearizable: {super().__str__()}"
 
 
-async def check(recorder: Recorder, client: Client) -> str:
-    """Return a text about the stale reads, which are allowed; "" if there are none.
+async def check(recorder: Recorder, client: Client) -> str | None:
+    """Return a text about the stale reads, which are allowed; None if there are none.
 
     Raises NotLinearizable and Inconclusive. `client` is unopened, and may read all keys.
     """
@@ -98,7 +98,8 @@ def judge(
     live_leases: Collection[int],
     start_revision: int = 0,
 ) -> None:
-    """Raises NotLinearizable and Inconclusive. `changes` is None if the store has compacted them."""
+    """Check the calls against the store's `changes`, which are None if it has compacted them. Raises
+    NotLinearizable and Inconclusive."""
     is_compacted, changes = changes is None, changes or {}
     calls = _with_results(calls, changes)
     used, lease_ends = _UsedKeys(calls), _lease_ends(calls, changes, live_leases)
@@ -127,11 +128,11 @@ def judge(
     raise NotLinearizable(f"the history is not linearizable:\n{text}")
 
 
-def describe_stale_reads(calls: Sequence[Operation], changes: Changes) -> str:
-    """Return a text about the serializable reads that missed a change; "" if there are none."""
+def describe_stale_reads(calls: Sequence[Operation], changes: Changes) -> str | None:
+    """Return a text about the serializable reads that missed a change; None if there are none."""
     others = {revision: _effects(events) for revision, events in changes.items()}
     if not (reads := stale_reads(_with_results(calls, changes), others)):
-        return ""
+        return None
     lines = [f"    {operation_text(read, calls[0].call_ns)}" for read in reads[:VIOLATIONS_SHOWN]]
     count = "a serializable read was" if len(reads) == 1 else f"{len(reads)} serializable reads were"
     return "\n".join([f"{count} stale, which assert_linearizable allows:", *lines])

@@ -1,6 +1,1 @@
-"""Asks a coordinator about its transactions, and describes them in words: for `quorumlog tx` and demos."""
-
-from typing import Final
-
-DEFAULT_PORT: Final = 36789
-"""The port of DTM, whose API the coordinator speaks."""
+"""A client of the coordinator, and the rendering of its responses: for `quorumlog tx` and the demos."""

@@ -28,7 +28,6 @@ from quorumlog_cli.console.ack_options import describe_unmet
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import duration, short
 from quorumlog_cli.console.progress import Progress
-from quorumlog_cli.tx import DEFAULT_PORT
 from quorumlog_cli.tx.hedging import hedged
 
 if TYPE_CHECKING:
@@ -37,6 +36,8 @@ if TYPE_CHECKING:
 Json: TypeAlias = Mapping[str, Any]
 Query: TypeAlias = Iterable[tuple[str, str]]
 
+DEFAULT_PORT: Final = 36789
+"""The port of DTM, whose API the coordinator speaks."""
 HEDGE_READ_AFTER_S: Final = 1.0
 HEDGE_CHANGE_AFTER_S: Final = 2.0
 """How long a request may go unanswered before the next node gets it too."""
@@ -51,7 +52,7 @@ _READY: Final = "/v1/ready"
 _EXAMPLE: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
 
-class AskError(Exception):
+class RequestError(Exception):
     """The coordinator did not carry out the request. The text is one line for the user."""
 
     def __init__(self, text: str, exit_status: Exit) -> None:
@@ -59,7 +60,7 @@ class AskError(Exception):
         self.exit_status = exit_status
 
 
-class UnknownTransaction(AskError):
+class UnknownTransaction(RequestError):
     """There is no transaction with this id."""
 
 
@@ -67,7 +68,7 @@ class _UnknownRoute(UnknownTransaction):
     """The node's release is too old for the request. During an upgrade, another node may know it."""
 
 
-class _RepeatRefused(AskError):
+class _RepeatRefused(RequestError):
     """A change was refused, but perhaps only because an earlier attempt has been carried out."""
 
 
@@ -98,7 +99,7 @@ class _Address:
 
 
 class CoordinatorClient:
-    """Sends requests with failover between the nodes. Threads may share it.
+    """Sends requests with failover between the nodes. Threads may share it. Methods raise RequestError.
 
     Any node answers any request, so the first answer is enough. Reads and idempotent changes are hedged. A
     change goes first to a node that has passed a health check, and only there unless it is idempotent.
@@ -108,9 +109,10 @@ class CoordinatorClient:
     """
 
     def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:
-        """`token` is for URLs without one. `tls_files`: --cacert, --cert and --key. Raises UsageError."""
-        given = (_address(number, url) for number, url in enumerate(split_list(urls), 1))
-        self._addresses = self._given = [*dict.fromkeys(given)]
+        """Parse the URLs. `token` is for those without one, and `tls_files` are --cacert, --cert and --key.
+        Raises UsageError."""
+        parsed = (_address(number, url) for number, url in enumerate(split_list(urls), 1))
+        self._addresses = self._configured = [*dict.fromkeys(parsed)]
         if not self._addresses:
             raise UsageError("no address of a coordinator is given")
         self._token = token
@@ -120,7 +122,7 @@ class CoordinatorClient:
         self.now = datetime.now().astimezone()
         """The coordinator's time in its last response. Ages computed from it are right even if the local
         clock is wrong."""
-        self.ack_warning = ""
+        self.ack_warning: str | None = None
         """What to tell the user if a request has succeeded although the ack policy was not met."""
 
     @property
@@ -129,103 +131,102 @@ class CoordinatorClient:
         return str(self._addresses[0])
 
     def transaction(self, gid: str, *, with_payloads: bool = False) -> Json:
-        """Raises AskError."""
-        return self._ask("GET", _path(gid) + "?payloads=true" * with_payloads, wants="gid")
+        return self._request("GET", _path(gid) + "?payloads=true" * with_payloads, expects="gid")
 
-    def story(self, gid: str, query: Query) -> Json:
-        """Return the history of a workflow. Raises AskError."""
-        return self._ask("GET", f"{_path(gid)}/story?{urlencode(list(query))}", wants="steps")
+    def history(self, gid: str, query: Query) -> Json:
+        """Return the history of a workflow."""
+        return self._request("GET", f"{_path(gid)}/story?{urlencode(list(query))}", expects="steps")
 
     def transactions(self, query: Query) -> Json:
         """Return a full page: {"transactions": [...], "next_cursor": ""}. A long search takes several
-        requests. Raises AskError."""
+        requests."""
         query = [*query]
         limit = int(dict(query).get("limit", _PAGE_SIZE))
         conditions = [(name, value) for name, value in query if name not in ("limit", "cursor")]
         found: list[Json] = []
         with Progress() as progress:
             while True:
-                page = self._ask("GET", f"/v1/transactions?{urlencode(query)}", wants="transactions")
+                page = self._request("GET", f"/v1/transactions?{urlencode(query)}", expects="transactions")
                 found += page["transactions"]
                 if len(found) >= limit or not page.get("is_short"):
                     return {"transactions": found, "next_cursor": page["next_cursor"]}
                 query = [*conditions, ("limit", str(limit - len(found))), ("cursor", page["next_cursor"])]
-                progress.tell(f"searching: {len(found)} found")
+                progress.update(f"searching: {len(found)} found")
 
     def status(self) -> Json:
-        """Raises AskError."""
-        return self._ask("GET", "/v1/status", wants="node")
+        return self._request("GET", "/v1/status", expects="node")
 
     def intervene(self, gid: str, name: str, reason: str = "") -> Json:
-        """Retry, rollback or stop a transaction, and return it. Raises AskError."""
+        """Retry, rollback or stop a transaction, and return it."""
         query = f"?{urlencode({'reason': reason})}" if reason else ""
         try:
-            return self._ask("POST", f"{_path(gid)}/{name}{query}", wants="gid")
+            return self._request("POST", f"{_path(gid)}/{name}{query}", expects="gid")
         except _RepeatRefused:
-            with suppress(AskError):  # a transaction often finishes right after its retry
+            with suppress(RequestError):  # a transaction often finishes right after its retry
                 if name == "retry" and (now := self.transaction(gid))["finished"]:
                     return now
             raise
 
     def act(self, gid: str, how: str, parameters: Mapping[str, str], value: str | None = None) -> Json:
-        """Repair a call of a transaction, or act on a workflow. `value` is JSON. Raises AskError."""
+        """Repair a call of a transaction, or act on a workflow. `value` is JSON."""
         body = None if value is None else value.encode()
         if "message" in parameters:  # with an id, it is delivered once however often it is sent
             parameters = {"message_id": secrets.token_hex(12), **parameters}
         path = f"{_path(gid)}/{how}?{urlencode(parameters)}"
         is_idempotent = how not in ("rerun", "redirect") or "dry_run" in parameters
-        return self._ask("POST", path, wants="gid", body=body, is_idempotent=is_idempotent)
+        return self._request("POST", path, expects="gid", body=body, is_idempotent=is_idempotent)
 
     def purge(self, query: Query, *, is_dry_run: bool) -> Json:
-        """Purge one page of finished transactions. Raises AskError."""
+        """Purge one page of finished transactions."""
         path = f"/v1/purge?{urlencode([*query, ('dry_run', 'true')] if is_dry_run else [*query])}"
-        return self._ask("POST", path, wants="purged", is_idempotent=is_dry_run)  # a copy would miscount
+        return self._request(
+            "POST", path, expects="purged", is_idempotent=is_dry_run
+        )  # a copy would miscount
 
     def resume(self) -> Json:
-        """Raises AskError."""
-        return self._ask("POST", "/v1/resume", wants="node")
+        return self._request("POST", "/v1/resume", expects="node")
 
     def schedules(self) -> Json:
-        """Return {"schedules": [...]}. Raises AskError."""
-        return self._ask("GET", "/v1/schedules", wants="schedules")
+        """Return {"schedules": [...]}."""
+        return self._request("GET", "/v1/schedules", expects="schedules")
 
     def census(self, what: str, query: Query) -> Json:
-        """Return {what: [...], "more": ...}, for "workers" or "functions". Raises AskError."""
-        return self._ask("GET", f"/v1/{what}?{urlencode(list(query))}", wants=what)
+        """Return {what: [...], "more": ...}, for "workers" or "functions"."""
+        return self._request("GET", f"/v1/{what}?{urlencode(list(query))}", expects=what)
 
     def change_schedule(self, name: str, how: str) -> Json:
-        """Pause, resume or remove a schedule, and return all schedules. Raises AskError."""
+        """Pause, resume or remove a schedule, and return all schedules."""
         path = f"/v1/schedules/{quote(name, safe='')}/{how}"
-        return self._ask("POST", path, wants="schedules", is_idempotent=False)
+        return self._request("POST", path, expects="schedules", is_idempotent=False)
 
     def export(self, query: Query) -> Iterator[Json]:
-        """Yield transactions as they arrive. Raises AskError, also if the stream breaks."""
+        """Yield transactions as they arrive. Raises RequestError, also if the stream breaks."""
         with closing(self._open("GET", f"/v1/export?{urlencode(list(query))}")) as response:
             try:
                 for line in _lines(response):
-                    yield self._parsed(line, wants="gid")
+                    yield self._parsed(line, expects="gid")
             except (OSError, HTTPException) as error:
-                raise AskError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
+                raise RequestError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
 
-    def _ask(
-        self, method: str, path: str, *, wants: str, body: bytes | None = None, is_idempotent: bool = True
+    def _request(
+        self, method: str, path: str, *, expects: str, body: bytes | None = None, is_idempotent: bool = True
     ) -> Json:
         with closing(self._open(method, path, body, is_idempotent=is_idempotent)) as response:
-            return self._read(response, method, wants=wants)
+            return self._read(response, method, expects=expects)
 
     def _open(
         self, method: str, path: str, body: bytes | None = None, *, is_idempotent: bool = True
     ) -> HTTPResponse:
         """Return the first 200 response, with its body unread."""
         if len(self._addresses) == 1 and not self._addresses[0].ip:
-            self._addresses = _nodes_behind(self._addresses[0])
+            self._addresses = _resolve(self._addresses[0])
         deadline = time.monotonic() + self._timeout_s
         if method != "GET" and len(self._addresses) > 1 and time.monotonic() > self._ready_until_s:
             self._find_ready_node(deadline)
         return self._first_response(method, path, body, deadline, is_idempotent=is_idempotent)
 
     def _find_ready_node(self, deadline: float) -> None:
-        """Put a node first that reaches a majority. Raises AskError if there is none."""
+        """Put a node first that reaches a majority. Raises RequestError if there is none."""
         self._first_response("GET", _READY, None, deadline, is_idempotent=True).close()
         self._ready_until_s = time.monotonic() + READY_FOR_S
 
@@ -237,7 +238,7 @@ class CoordinatorClient:
             HEDGE_CHANGE_AFTER_S if is_change else HEDGE_READ_AFTER_S, self._timeout_s / len(addresses)
         )
         in_flight: list[_Address] = []
-        unsettled: list[AskError] = []  # the failed attempts that may have changed something
+        ambiguous: list[RequestError] = []  # the failed attempts that may have changed something
         retriable: set[_Address] = set()
         failures: dict[_Address, _NoAnswer] = {}
         refusal = None
@@ -259,26 +260,26 @@ class CoordinatorClient:
                     if error.was_sent:  # a wrong address fails at once
                         retriable.add(address)
                         if is_change:
-                            unsettled.append(_outcome_unknown(f"{address}: {error}"))
-                except AskError as error:
+                            ambiguous.append(_outcome_unknown(f"{address}: {error}"))
+                except RequestError as error:
                     refusal = error
                     if error.exit_status is Exit.UNKNOWN:
-                        unsettled.append(error)
+                        ambiguous.append(error)
                     if error.exit_status in (Exit.UNKNOWN, Exit.UNAVAILABLE):
                         retriable.add(address)
                     elif not isinstance(error, _UnknownRoute):
-                        if is_change and (unsettled or in_flight) and error.exit_status is Exit.REFUSED:
+                        if is_change and (ambiguous or in_flight) and error.exit_status is Exit.REFUSED:
                             unknown = _outcome_unknown(f"an attempt got no answer, and the next was {error}")
                             raise _RepeatRefused(str(unknown), Exit.UNKNOWN) from None
                         raise
-                if unsettled and not is_idempotent:
+                if ambiguous and not is_idempotent:
                     break
-        if len(self._given) == 1:
-            self._addresses = self._given  # to look the name up again
-        raise next(iter(unsettled), refusal) or _nobody_answers(failures)
+        if len(self._configured) == 1:
+            self._addresses = self._configured  # to look the name up again
+        raise next(iter(ambiguous), refusal) or _unreachable(failures)
 
     def _accept(self, address: _Address, response: HTTPResponse, method: str) -> HTTPResponse:
-        """Return a 200 response, and raise AskError for any other. Its node gets the next request first."""
+        """Return a 200 response, or raise RequestError. The node that sent it gets the next request first."""
         self._addresses = [address, *(other for other in self._addresses if other != address)]
         self.now = _date(response)
         if response.status != 200:
@@ -315,13 +316,13 @@ class CoordinatorClient:
             return self._tls.context().wrap_socket(connected, server_hostname=address.host)
         return connected
 
-    def _refusal(self, response: HTTPResponse, method: str) -> AskError:
+    def _refusal(self, response: HTTPResponse, method: str) -> RequestError:
         """Return the error that an answer other than 200 means for the caller."""
-        answer = self._read(response, method, wants="error")
+        answer = self._read(response, method, expects="error")
         text = short(str(answer["error"]))
         if response.status == 401:
             hint = "--token-file or QUORUMLOG_COORDINATOR_TOKEN gives a token"
-            return AskError(f"refused: {text} ({hint})", Exit.REFUSED)
+            return RequestError(f"refused: {text} ({hint})", Exit.REFUSED)
         if (response.status, text) == (404, "404: Not Found"):
             why = f"the release of {self.address} does not have this feature: upgrade the nodes"
             return _UnknownRoute(f"refused: {why}", Exit.REFUSED)
@@ -331,26 +332,28 @@ class CoordinatorClient:
             return _outcome_unknown(text)
         if answer.get("applied") == "yes":
             if unmet := _unmet_policy(response):
-                return AskError(unmet, Exit.UNMET)
-            return AskError(f"done, but: {text}", Exit.AFTERWARDS)
+                return RequestError(unmet, Exit.UNMET)
+            return RequestError(f"done, but: {text}", Exit.AFTERWARDS)
         if answer.get("retry"):
-            return AskError(f"unavailable, nothing was changed: {text}", Exit.UNAVAILABLE)
-        return AskError(f"refused: {text}", Exit.REFUSED)
+            return RequestError(f"unavailable, nothing was changed: {text}", Exit.UNAVAILABLE)
+        return RequestError(f"refused: {text}", Exit.REFUSED)
 
-    def _read(self, response: HTTPResponse, method: str, *, wants: str) -> Json:
+    def _read(self, response: HTTPResponse, method: str, *, expects: str) -> Json:
         try:
             body = response.read(_ANSWER_BYTES_MAX)
         except (OSError, HTTPException) as error:
             text = f"the answer of {self.address} broke off: {_reason(error)}"
-            raise AskError(text, Exit.UNAVAILABLE) if method == "GET" else _outcome_unknown(text) from None
-        return self._parsed(body, wants=wants)
+            raise (
+                RequestError(text, Exit.UNAVAILABLE) if method == "GET" else _outcome_unknown(text)
+            ) from None
+        return self._parsed(body, expects=expects)
 
-    def _parsed(self, body: bytes, *, wants: str) -> Json:
+    def _parsed(self, body: bytes, *, expects: str) -> Json:
         try:
             answer = json.loads(body)
         except ValueError:
             answer = None
-        if not isinstance(answer, dict) or wants not in answer:
+        if not isinstance(answer, dict) or expects not in answer:
             raise _no_coordinator(self._addresses[0])
         return answer
 
@@ -385,12 +388,12 @@ def _address(number: int, url: str) -> _Address:
     raise UsageError(f"address {number} is not the address of a coordinator: give e.g. {_EXAMPLE}")
 
 
-def _nodes_behind(address: _Address) -> list[_Address]:
+def _resolve(address: _Address) -> list[_Address]:
     """Return an address for each IP address of a name, since it may stand for several nodes."""
     try:
         found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise _nobody_answers({address: _no_answer(error, 0, was_sent=False)}) from None
+        raise _unreachable({address: _no_answer(error, 0, was_sent=False)}) from None
     ips = (socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in found)
     return [replace(address, ip=ip) for ip in dict.fromkeys(ips)]
 
@@ -404,14 +407,14 @@ def _client_tls(paths: Sequence[str]) -> ClientTls:
         raise UsageError(str(error)) from None
 
 
-def _unmet_policy(response: HTTPResponse) -> str:
+def _unmet_policy(response: HTTPResponse) -> str | None:
     """Describe the ack policy if a response says that it was not met; otherwise return ""."""
     if response.headers.get("quorumlog-ack-met", "yes") == "yes":
-        return ""
+        return None
     from kvstore.client.acks import report_from  # imported late: it loads the store's client
 
     ack = report_from({name.lower(): value for name, value in response.getheaders()})
-    return describe_unmet(ack) if ack else ""
+    return describe_unmet(ack) if ack else None
 
 
 def _date(response: HTTPResponse) -> datetime:
@@ -442,18 +445,18 @@ def _no_answer(error: Exception, timeout_s: float, *, was_sent: bool) -> _NoAnsw
     return _NoAnswer(_reason(error, timeout_s), was_sent=was_sent)
 
 
-def _nobody_answers(failures: Mapping[_Address, _NoAnswer]) -> AskError:
+def _unreachable(failures: Mapping[_Address, _NoAnswer]) -> RequestError:
     hint = "is a coordinator running there? (--coordinator names another)"
     if any(isinstance(error, _TlsFailure) for error in failures.values()):
         hint = "nothing was changed (--cacert names the CA, --cert and --key your certificate)"
     reasons = dict.fromkeys(f"{address}: {error}" for address, error in failures.items())
-    return AskError(f"no answer from {'; '.join(reasons)}; {hint}", Exit.UNAVAILABLE)
+    return RequestError(f"no answer from {'; '.join(reasons)}; {hint}", Exit.UNAVAILABLE)
 
 
-def _outcome_unknown(text: str) -> AskError:
-    return AskError(f"outcome unknown: {text}; check the transaction before you retry", Exit.UNKNOWN)
+def _outcome_unknown(text: str) -> RequestError:
+    return RequestError(f"outcome unknown: {text}; check the transaction before you retry", Exit.UNKNOWN)
 
 
-def _no_coordinator(address: _Address) -> AskError:
+def _no_coordinator(address: _Address) -> RequestError:
     text = f"the server at {address} is not a coordinator: is the port right?"
-    return AskError(f"{text} (usual: {DEFAULT_PORT})", Exit.REFUSED)
+    return RequestError(f"{text} (usual: {DEFAULT_PORT})", Exit.REFUSED)

@@ -42,7 +42,7 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
     """Run a command to its end, and return what it has printed. If it fails, that output says why."""
     needs_login = arguments[0] == "ctl" and bool(cluster.login.user)
     login = [f"--user={cluster.login.user}", "--password-file=/dev/stdin"] if needs_login else []
-    place = {
+    cluster_variables = {
         "QUORUMLOG_CLUSTER_DIR": str(cluster.directory),
         PORT_VARIABLE: str(cluster.port),
         COORDINATOR_PORT_VARIABLE: str(cluster.coordinator_port),
@@ -54,7 +54,7 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
             stdin=PIPE,
             stdout=PIPE,
             stderr=STDOUT,
-            env=os.environ | place,
+            env=os.environ | cluster_variables,
         )
     except OSError as error:
         text = Text(
@@ -88,7 +88,7 @@ def _with_reason(output: str, status: int) -> Text:
 
 
 async def run_checked(cluster: Cluster, arguments: Sequence[str]) -> Json:
-    """Like `run`, but raises ClusterError if the command fails."""
+    """Run a command, and raise ClusterError if it fails."""
     result = await run(cluster, arguments)
     if not result["is_ok"]:
         line = result["command"]

@@ -25,14 +25,14 @@ from quorumlog_cli.ui.states import Json
 CALLS_MAX: Final = 30_000
 """The load ends after so many calls, since all of them are kept for the check."""
 CALL_TIMEOUT_S: Final = 2.0
-LOOK_INTERVAL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 LOGIN_INTERVAL_S: Final = 30.0
 """Well below the lifetime of a token."""
 
 
 def verdict_on(operations: Sequence[Operation]) -> Json:
-    """The verdict is linearizable, violated or undecided. Only a linearizable read can contradict a history,
-    so without an answered one there is nothing to check."""
+    """Check a history: it is linearizable, violated or undecided. Only a linearizable read can contradict a
+    history, so without a successful one there is nothing to check."""
     answered = [one for one in operations if one.outcome == "ok" and not may_be_stale(one.request)]
     reads = sum(isinstance(one.request, Range) for one in answered)
     counts = {"calls": len(operations), "reads": reads, "writes": len(answered) - reads}
@@ -48,7 +48,7 @@ def verdict_on(operations: Sequence[Operation]) -> Json:
 
 
 class Load:
-    """Each run has keys of its own, so that its history begins with an empty store."""
+    """The background clients. Each run has its own keys, so that its history begins with an empty store."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -99,7 +99,7 @@ class Load:
         clients.start()
         try:
             while len(recording.history.operations) < CALLS_MAX:
-                await asyncio.sleep(LOOK_INTERVAL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
                 clients.raise_failed()
                 self._writes.update(answer.outcome for answer in recording.answers if answer.kind == "write")
                 recording.answers.clear()

@@ -43,7 +43,7 @@ class Configurations:
         self._entries: dict[int, Entry] = {}
 
     def unless_repeated(self, entry: Entry) -> Entry:
-        """A configuration that reads like the last one is bookkeeping, as when a member adds its labels."""
+        """Mark a configuration as bookkeeping if it reads like the last one, as when a member adds labels."""
         if not entry.text.startswith("config: "):
             return entry
         if entry.index not in self._entries:

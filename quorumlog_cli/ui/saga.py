@@ -13,15 +13,15 @@ from typing import Any, Final
 from quorumlog import Coordinator
 from quorumlog._text.words import plain
 from quorumlog.initiator import TOKEN_VARIABLE
+from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.ports import port_block
 from quorumlog_cli.cluster.record import Cluster
-from quorumlog_cli.cluster.scratch import scratch_directory
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.demo.saga import TIMEOUT_S, Service, order
-from quorumlog_cli.tx.client import AskError, CoordinatorClient, UnknownTransaction
-from quorumlog_cli.tx.story import is_over
+from quorumlog_cli.tx.client import CoordinatorClient, RequestError, UnknownTransaction
+from quorumlog_cli.tx.rendering import has_ended
 from quorumlog_cli.ui.commands import command_line
 from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import Json
@@ -32,7 +32,7 @@ _first_port: Final = cache(port_block)
 
 
 class GuidedSaga:
-    """One order at a time. The methods raise ClusterError, AskError and TransactionError."""
+    """Runs one order at a time. Methods raise ClusterError, RequestError and TransactionError."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -57,7 +57,7 @@ class GuidedSaga:
                 await coordinator.submit(order(self._gid, stock, wallet, apples=3))
 
             async def has_failed() -> bool:
-                return _failures(await self._found()) > 0
+                return _failures(await self._transaction()) > 0
 
             await self._wait_until(has_failed, Text("the wallet is called", "调用钱包服务"))
             return await self.state()
@@ -66,7 +66,7 @@ class GuidedSaga:
         """Return the order, the amounts of the services, and the node that has made the last call."""
         self._check_order()
         stock, wallet = self._services
-        found = await self._found()
+        found = await self._transaction()
         return {
             "gid": self._gid,
             "has_succeeded": found["status"] == "succeed",
@@ -85,14 +85,14 @@ class GuidedSaga:
 
             async def is_finished() -> bool:
                 nonlocal retried
-                found = await self._found()
-                if not is_over(found) and _failures(found) != retried:
-                    with suppress(AskError):  # it has just finished, or the next poll tries again
+                found = await self._transaction()
+                if not has_ended(found) and _failures(found) != retried:
+                    with suppress(RequestError):  # it has just finished, or the next poll tries again
                         await asyncio.to_thread(
                             self._client().intervene, self._gid, "retry", "the wallet is back"
                         )
                         retried = _failures(found)
-                return is_over(found)
+                return has_ended(found)
 
             async with self._services[1].running():
                 await self._wait_until(is_finished, Text("the order is finished", "订单完成"))
@@ -108,7 +108,7 @@ class GuidedSaga:
         """End the services. An unfinished order is stopped, or the cluster would call them forever."""
         if gid := self._gid:
             self._gid = ""
-            with suppress(AskError):  # without a majority it is left, and `tx list` shows it
+            with suppress(RequestError):  # without a majority it is left, and `tx list` shows it
                 await asyncio.to_thread(self._client().intervene, gid, "stop", "its scenario was abandoned")
         await self._running.aclose()
 
@@ -131,7 +131,7 @@ class GuidedSaga:
         """Refuse to begin an order that this process could not follow."""
         try:
             self._client().transaction("order")
-        except AskError as error:
+        except RequestError as error:
             if error.exit_status is Exit.REFUSED and not isinstance(error, UnknownTransaction):
                 text = Text(
                     f"this saga needs a token with the role operate, in {TOKEN_VARIABLE} when the live view "
@@ -140,7 +140,7 @@ class GuidedSaga:
                 )
                 raise ClusterError(text) from None
 
-    async def _found(self) -> Mapping[str, Any]:
+    async def _transaction(self) -> Mapping[str, Any]:
         return await asyncio.to_thread(self._client().transaction, self._gid)
 
     def _urls(self) -> str:

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple
 
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.numbering import SIZE_MAX
-from quorumlog_cli.cluster.record import Cluster, load
-from quorumlog_cli.cluster.settings import Settings
+from quorumlog_cli.cluster.record import Cluster, Settings, load
 from quorumlog_cli.ui.states import NodeState, Report, observe
 from quorumlog_cli.ui.timeline import Timeline
 from quorumlog_server.faults.client import AskError
@@ -24,20 +23,20 @@ IDLE_AFTER_S: Final = 10.0
 """Sampling goes on for this long after the page's last request, so that a reload misses nothing."""
 
 
-class _Question(NamedTuple):
+class _Poll(NamedTuple):
     answer: asyncio.Task[Report]
     asked_s: float
 
 
 class Sampler:
-    """Each node has one question in flight at most, so a slow node delays no other."""
+    """Polls the nodes. Each has at most one poll in flight, so a slow node delays no other."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.is_same_cluster = True
         """False once the cluster has been wiped."""
         self.timeline = Timeline()
-        self._questions: dict[Node, _Question] = {}
+        self._polls: dict[Node, _Poll] = {}
         self._answered_s: dict[Node, float] = {}
         self._problems: dict[Node, str] = {}
         self._member_ids: dict[Node, int] = {}
@@ -47,7 +46,7 @@ class Sampler:
         self._is_current = asyncio.Event()
 
     async def watch(self) -> None:
-        """Note that somebody watches. Return when the timeline is up to date."""
+        """Record that somebody watches. Return when the timeline is up to date."""
         self._wanted_s = time.monotonic()
         self._is_wanted.set()
         await self._is_current.wait()
@@ -64,22 +63,22 @@ class Sampler:
                 self._is_current.clear()
                 self.timeline.interrupt()
         finally:
-            for question in self._questions.values():
-                question.answer.cancel()
+            for poll in self._polls.values():
+                poll.answer.cancel()
             self._threads.shutdown(wait=False)
 
     async def _sample(self, timeout_s: float) -> None:
         self.follow_members()
         nodes, now_s = self.cluster.nodes, time.monotonic()
         for node in nodes:
-            if node not in self._questions and node.state == "running":
+            if node not in self._polls and node.state == "running":
                 asking = observe(node, nodes, self.timeline.tails[node.name].commit_index, self._threads)
-                self._questions[node] = _Question(asyncio.create_task(asking), now_s)
-        if answers := [question.answer for question in self._questions.values() if question.asked_s == now_s]:
+                self._polls[node] = _Poll(asyncio.create_task(asking), now_s)
+        if answers := [poll.answer for poll in self._polls.values() if poll.asked_s == now_s]:
             await asyncio.wait(answers, timeout=timeout_s)
-        taken = {node: self._take_report(node) for node in nodes}
-        states = {node.name: self._state(node, report) for node, report in taken.items()}
-        reports = [report for report in taken.values() if report is not None]
+        received = {node: self._take_report(node) for node in nodes}
+        states = {node.name: self._state(node, report) for node, report in received.items()}
+        reports = [report for report in received.values() if report is not None]
         if reports:
             members = max(reports, key=lambda report: report.state.commit_index).members
             states = {name: replace(state, **members.get(name, {})) for name, state in states.items()}
@@ -95,12 +94,12 @@ class Sampler:
 
     def _take_report(self, node: Node) -> Report | None:
         """Return the node's answer, if it has arrived."""
-        question = self._questions.get(node)
-        if question is None or not question.answer.done():
+        poll = self._polls.get(node)
+        if poll is None or not poll.answer.done():
             return None
-        del self._questions[node]
+        del self._polls[node]
         try:
-            report = question.answer.result()
+            report = poll.answer.result()
         except AskError as error:
             self._problems[node] = str(error)
             return None
@@ -113,7 +112,8 @@ class Sampler:
         return report
 
     def _state(self, node: Node, report: Report | None) -> NodeState:
-        """The process is looked at after the answers, so that a kill is never seen later than its effects."""
+        """Return a node's state. Its process is checked last, so a kill is never seen later than its
+        effects."""
         old = self.timeline.states.get(node.name) or NodeState(node.name, "silent")
         state = replace(report.state, zone=old.zone, is_voter=old.is_voter) if report else old
         match node.state:

@@ -14,8 +14,7 @@ from ngrpc.http_server.messages import HttpError, Request
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.signals import on_interrupt
-from quorumlog_cli.ui.access import HOST, Access
-from quorumlog_cli.ui.api import EXPECTED_ERRORS, Api, answer_error
+from quorumlog_cli.ui.api import EXPECTED_ERRORS, HOST, Access, Api, answer_error
 from quorumlog_cli.ui.load import Load
 from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.scenario import Scenario
@@ -69,7 +68,7 @@ def _listen(port: int) -> socket.socket:
 
 
 async def _cancel(task: asyncio.Task[None]) -> None:
-    """Raises the error of the task, if it has failed."""
+    """Cancel a task and wait for it. Raise its error if it has failed."""
     task.cancel()
     with suppress(asyncio.CancelledError):
         await task

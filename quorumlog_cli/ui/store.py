@@ -34,10 +34,12 @@ _OUTCOMES: Final = {"no": "refused", "unknown": "unknown", "yes": "committed"}
 async def put(
     cluster: Cluster, states: Mapping[str, NodeState], node: Node, key: str, value: str, *, isolates: bool
 ) -> Json:
-    """The outcome is acknowledged, degraded, unmet, committed (with another error), refused or unknown.
+    """Put a key at one node. The outcome is acknowledged, degraded, unmet, committed (with another error),
+    refused or unknown.
 
     With `isolates`, the node is cut off just before the write is sent: a leader would step down before
-    anybody could do both. Raises ClusterError if that fails."""
+    anybody could do both. Raises ClusterError if that fails.
+    """
     leader = _running(cluster, states).get(states[node.name].leader)
     description = f"put {abbreviated(key.encode(), KEY_BYTES_MAX)}"
     trace = WriteTrace(leader, cluster.nodes, description) if leader else None
@@ -78,8 +80,8 @@ async def _isolate(cluster: Cluster, node: Node) -> None:
 async def get(
     cluster: Cluster, states: Mapping[str, NodeState], node: Node, key: str, *, is_serializable: bool
 ) -> Json:
-    """The outcome is current, local, stale or refused. A serializable read is stale if another node had a
-    later version of the key before the read began."""
+    """Get a key at one node. The outcome is current, local, stale or refused. A serializable read is stale if
+    another node had a later version of the key before the read began."""
     flags = ["--consistency=s"] if is_serializable else []
     answer: Json = {"command": _command(cluster, node, ["get", *flags], key)}
     other = _furthest(cluster, states, node) if is_serializable else None

@@ -14,13 +14,13 @@ from functools import partial
 from typing import Any, Final
 
 from quorumlog_cli.ui import logs
-from quorumlog_cli.ui.frames import frame, policy_of
-from quorumlog_cli.ui.network import link_faults, sides
-from quorumlog_cli.ui.states import Json, NodeState, Report, RoleChange
+from quorumlog_cli.ui.states import Json, LinkFault, NodeState, Report, RoleChange, leader_of
 
 EVENTS_MAX: Final = 200
 """An election of seven nodes makes about twenty. The frame of each takes up to some 100 kB."""
 REPLACED_NAMED_MAX: Final = 3
+_NODE_FIELDS: Final = ("name", "process", "problem", "zone", "is_voter", "role", "term", "leader")
+_LOG_FIELDS: Final = ("first_index", "last_index", "snapshot_index")
 
 
 class Timeline:
@@ -45,7 +45,7 @@ class Timeline:
         return next((found for event, found in pairs if event["id"] == event_id), None)
 
     def interrupt(self) -> None:
-        """Note that sampling has stopped. The next sample is compared with nothing."""
+        """Record that sampling has stopped. The next sample is compared with nothing."""
         self._begun_s = None
 
     def add(self, states: Mapping[str, NodeState], reports: Sequence[Report], now_s: float) -> None:
@@ -114,3 +114,60 @@ class Timeline:
         event_id = self.events[-1]["id"] + 1 if self.events else 1
         self.events.append({"id": event_id, "unix_s": unix_s, "kind": kind, **fields})
         self._frames.append(frame([*self.states.values()], rows or self._rows))
+
+
+def frame(states: Sequence[NodeState], rows: Sequence[Json]) -> Json:
+    """Return everything that the page draws of one moment, as JSON."""
+    leader = leader_of(states)
+    replication = leader.replication if leader else None
+    return {
+        "nodes": [{name: getattr(state, name) for name in _NODE_FIELDS + _LOG_FIELDS} for state in states],
+        "leader": leader.name if leader else None,
+        "faults": [fault._asdict() for fault in link_faults(states)],
+        "sides": sides(states),
+        "policy": policy_of(states),
+        "majority_index": replication.majority_index if replication else None,
+        "policy_index": replication.policy_index if replication else None,
+        "rows": rows,
+    }
+
+
+def policy_of(states: Sequence[NodeState]) -> Json | None:
+    """Return the ack policy as the best-informed node knows it; None if it is off."""
+    best = max(states, key=lambda state: (state.commit_index, state.role == "leader"), default=None)
+    if best is None or best.policy is None:
+        return None
+    policy = dict(best.policy)
+    if policy.pop("is_met") is False and policy["state"] != "degraded":
+        policy["state"] = "unmet"
+    return policy
+
+
+def link_faults(states: Iterable[NodeState]) -> list[LinkFault]:
+    """Return one fault for each faulty direction of a link. Both of its ends may inject one."""
+    found: dict[tuple[str, str], LinkFault] = {}
+    for fault in (fault for state in states for fault in state.faults):
+        other = found.get(fault[:2], LinkFault(*fault[:2]))
+        found[fault[:2]] = fault._replace(
+            is_cut=fault.is_cut or other.is_cut,
+            delay_ms=fault.delay_ms + other.delay_ms,
+            loss_percent=fault.loss_percent + other.loss_percent * (1 - fault.loss_percent / 100),
+        )
+    return sorted(found.values())
+
+
+def sides(states: Sequence[NodeState]) -> list[list[str]]:
+    """Return the groups of nodes that are connected by links which work in both directions.
+
+    A stopped node has forgotten its faults, so it connects nobody: it joins a side that has not cut it off.
+    """
+    cut = {frozenset(fault[:2]) for fault in link_faults(states) if fault.is_cut}
+    groups: list[list[str]] = []
+    for state in sorted(states, key=lambda state: state.process == "stopped"):
+        is_stopped = state.process == "stopped"
+        holds = all if is_stopped else any
+        joined = [group for group in groups if holds({state.name, other} not in cut for other in group)]
+        joined = joined[:1] if is_stopped else joined
+        groups = [group for group in groups if group not in joined]
+        groups.append(sorted([state.name, *(name for group in joined for name in group)]))
+    return sorted(groups)

@@ -27,7 +27,7 @@ LEADER_LAG_S_MAX: Final = 2.0
 
 class WriteTrace:
     def __init__(self, leader: Node, nodes: Sequence[Node], description: str) -> None:
-        """`description` is what the write's entry will have."""
+        """Prepare to trace the write whose log entry will have this `description`."""
         self._leader = leader
         self._nodes = nodes
         self._description = description

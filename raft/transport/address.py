@@ -109,8 +109,9 @@ def check_can_listen(address: str) -> None:
                 probe.bind(target)
             except OSError as error:
                 if error.errno == errno.EADDRINUSE:
-                    text = f"cannot listen on {address}: another process listens there"
-                    raise ListenError(text) from error
+                    in_use = ListenError(f"cannot listen on {address}: another process listens there")
+                    in_use.address_in_use = str(address)
+                    raise in_use from error
                 reasons.append(str(error.strerror or error))
     # "localhost" often has two addresses, and on many machines one of them does not exist.
     if len(reasons) == len(found):

@@ -280,6 +280,9 @@ class SecondCluster(IdentityRefused):
 class ListenError(RaftError):
     """The node cannot listen on an address. The message says which one and why."""
 
+    address_in_use: str | None = None
+    """The address, if another process listens there."""
+
 
 class PipeBroken(RaftError):
     """A pipe could not be opened, or broke, or its other end gave up. It is unknown whether the last frames

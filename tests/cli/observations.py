@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.client import Header, Member, MemberStatus
-from quorumlog_cli.doctor.facts import Observation
+from quorumlog_cli.doctor.observations import Observation
 
 MEMBERS = tuple(Member(i, f"n{i}", (f"http://h{i}:2380",), (f"http://h{i}:2379",), False) for i in (1, 2, 3))
 

@@ -18,13 +18,18 @@ import pytest
 from coordinator.participants.allowed import AllowList
 from quorumlog.initiator import DEFAULT_URLS
 from quorumlog_cli.cluster import operations, probe
-from quorumlog_cli.cluster.launch import labels_of, last_log_lines, launch, serve_command
-from quorumlog_cli.cluster.names import node_called, numbers
+from quorumlog_cli.cluster.launch import check_sockets, labels_of, last_log_lines, launch, serve_command
 from quorumlog_cli.cluster.node import ClusterError, process_state
-from quorumlog_cli.cluster.record import Cluster, parse
+from quorumlog_cli.cluster.record import (
+    Cluster,
+    Settings,
+    default_directory,
+    node_called,
+    numbers,
+    parse,
+    settings_of,
+)
 from quorumlog_cli.cluster.restore import restore_nodes
-from quorumlog_cli.cluster.settings import Settings, default_directory, settings_of
-from quorumlog_cli.cluster.sockets import check_sockets
 from quorumlog_cli.commands.cluster import COMMANDS
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main

@@ -20,8 +20,7 @@ import pytest
 
 from quorumlog_cli.cluster import operations, probe, stale
 from quorumlog_cli.cluster.node import process_state
-from quorumlog_cli.cluster.record import load
-from quorumlog_cli.cluster.settings import Settings
+from quorumlog_cli.cluster.record import Settings, load
 from quorumlog_cli.commands.cluster import main
 from quorumlog_cli.demo.run import SCENARIOS
 from quorumlog_server import compiled

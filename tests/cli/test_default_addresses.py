@@ -10,11 +10,10 @@ import pytest
 
 from quorumlog.initiator import DEFAULT_URLS
 from quorumlog_cli import main as cli
-from quorumlog_cli.cluster import defaults, discovery
+from quorumlog_cli.cluster import defaults, record
 from quorumlog_cli.cluster.defaults import default_coordinator_urls, default_endpoints
-from quorumlog_cli.cluster.discovery import other_local_nodes
-from quorumlog_cli.cluster.listening import is_listening
-from quorumlog_cli.cluster.record import Cluster
+from quorumlog_cli.cluster.numbering import is_listening
+from quorumlog_cli.cluster.record import Cluster, other_local_nodes
 from quorumlog_cli.console.exits import UsageError
 from tests.support.endpoints import refusing_endpoint
 from tests.support.ports import free_port
@@ -112,7 +111,7 @@ def test_only_the_cluster_that_was_meant(tmp_path: Path, environ, asked: list[st
 
 
 def test_the_doctor_examines_the_other_nodes(etcd: str, monkeypatch: pytest.MonkeyPatch, capfd) -> None:
-    monkeypatch.setattr(discovery, "other_local_nodes", lambda asked: [etcd])
+    monkeypatch.setattr(record, "other_local_nodes", lambda asked: [etcd])
     with refusing_endpoint() as dead:
         assert cli.main(["doctor", "--tolerance", "--endpoints", dead]) == 0
     out, _ = capfd.readouterr()

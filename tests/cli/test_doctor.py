@@ -20,9 +20,9 @@ from kvstore.storage.usage import Estimate
 from kvstore.tasks.features import obstacle
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.directory import diagnose as diagnose_directory
-from quorumlog_cli.doctor.examination import _numbers
-from quorumlog_cli.doctor.facts import Facts, Failing, Observation
+from quorumlog_cli.doctor.examination import _metric_totals
 from quorumlog_cli.doctor.findings import Section
+from quorumlog_cli.doctor.observations import ClusterState, FailingService, Observation
 from quorumlog_server.settings.flags import ServeConfig
 from raft import Inspection, Verdict, inspect_directory
 from raft.storage.inspection import Finding as Fault
@@ -43,7 +43,7 @@ def unreaching(member: int, other: int) -> Observation:
     return replace(one, status=replace(one.status, unreached={other: "Connection refused"}))
 
 
-WELL = Facts([seen(1), seen(2), seen(3)], MEMBERS)
+WELL = ClusterState([seen(1), seen(2), seen(3)], MEMBERS)
 
 
 async def start_and_stop(config: ServeConfig) -> None:
@@ -53,7 +53,9 @@ async def start_and_stop(config: ServeConfig) -> None:
 
 def test_members_without_compiled_modules() -> None:
     slow, fast = ({"quorumlog_compiled_modules_missing": count} for count in (3, 0))
-    [found] = diagnose(Facts([seen(1, metrics=slow), seen(2, metrics=fast), seen(3, metrics=slow)], MEMBERS))
+    [found] = diagnose(
+        ClusterState([seen(1, metrics=slow), seen(2, metrics=fast), seen(3, metrics=slow)], MEMBERS)
+    )
     assert (found.where, found.section, found.is_urgent) == ("n1, n3", Section.COMPILED, False)
     assert "libnghttp2-dev" in found.advice
 
@@ -65,11 +67,21 @@ def test_nothing_is_wrong() -> None:
 @pytest.mark.parametrize(
     ("facts", "where", "what", "advice"),
     [
-        (Facts([silent(1)]), "", "no member answers at h1:2379: connection refused", "Other members may be"),
-        (Facts([silent(1), silent(2)]), "", "no member answers at h1:2379, h2:2379", "Start the members"),
-        (Facts([silent(1), silent(2)]), "", "no member answers", "others, name them with --endpoints"),
         (
-            Facts(
+            ClusterState([silent(1)]),
+            "",
+            "no member answers at h1:2379: connection refused",
+            "Other members may be",
+        ),
+        (
+            ClusterState([silent(1), silent(2)]),
+            "",
+            "no member answers at h1:2379, h2:2379",
+            "Start the members",
+        ),
+        (ClusterState([silent(1), silent(2)]), "", "no member answers", "others, name them with --endpoints"),
+        (
+            ClusterState(
                 [Observation("h1:2379", problem="its certificate is refused: unknown"), silent(2), silent(3)]
             ),
             "",
@@ -77,66 +89,76 @@ def test_nothing_is_wrong() -> None:
             "--cacert",
         ),
         (
-            Facts(
+            ClusterState(
                 [Observation("h1:2379", problem="it closed the connection at once: no gRPC there, or TLS")]
             ),
             "",
             "no gRPC there, or TLS",
             "https://",
         ),
-        (Facts([seen(1), seen(2), silent(3)], MEMBERS), "n3", "connection refused", "member replace 3"),
         (
-            Facts([seen(1, release="0.7.0"), seen(2, release="0.7.0"), silent(3)], MEMBERS),
+            ClusterState([seen(1), seen(2), silent(3)], MEMBERS),
+            "n3",
+            "connection refused",
+            "member replace 3",
+        ),
+        (
+            ClusterState([seen(1, release="0.7.0"), seen(2, release="0.7.0"), silent(3)], MEMBERS),
             "n3",
             "runs, since the other members reach it",
             "got its state from the others",
         ),
         (
-            Facts([seen(1, "etcdserver: no leader", leader=0), silent(2), silent(3)], MEMBERS),
+            ClusterState([seen(1, "etcdserver: no leader", leader=0), silent(2), silent(3)], MEMBERS),
             "",
             "1 of 3 voters answer, but not n2, n3",
             "force-new-cluster",
         ),
         (
-            Facts([seen(i, leader=0) for i in (1, 2, 3)], MEMBERS),
+            ClusterState([seen(i, leader=0) for i in (1, 2, 3)], MEMBERS),
             "",
             "no leader, though 3 of 3 voters answer",
             "election",
         ),
-        (Facts([seen(1, leader=0)], MEMBERS[:1]), "", "the only member, does not lead yet", "10 seconds"),
         (
-            Facts([unreaching(1, 2)], MEMBERS[:1]),
+            ClusterState([seen(1, leader=0)], MEMBERS[:1]),
+            "",
+            "the only member, does not lead yet",
+            "10 seconds",
+        ),
+        (
+            ClusterState([unreaching(1, 2)], MEMBERS[:1]),
             "",
             "a second member that was added",
             "force-new-cluster",
         ),
         (
-            Facts([seen(1, leader=0), seen(2, RECOVERING, leader=0), silent(3)], MEMBERS),
+            ClusterState([seen(1, leader=0), seen(2, RECOVERING, leader=0), silent(3)], MEMBERS),
             "",
             "2 of 3 voters answer (n2 without a vote), but not n3",
             "Start the missing members",
         ),
         (
-            Facts([seen(1, leader=0), *(seen(i, RECOVERING, leader=0) for i in (2, 3))], MEMBERS),
+            ClusterState([seen(1, leader=0), *(seen(i, RECOVERING, leader=0) for i in (2, 3))], MEMBERS),
             "",
             "n2, n3 lost durable data",
             "continue with n1 alone",
         ),
-        (Facts([seen(1), seen(2), seen(3, leader=0)], MEMBERS), "n3", "knows no leader", "network"),
+        (ClusterState([seen(1), seen(2), seen(3, leader=0)], MEMBERS), "n3", "knows no leader", "network"),
         (
-            Facts([seen(1), seen(2), seen(3), seen(9)], MEMBERS),
+            ClusterState([seen(1), seen(2), seen(3), seen(9)], MEMBERS),
             "h9:2379",
             "no longer a member of this",
             "Stop it",
         ),
         (
-            Facts([seen(1), seen(2), Observation("h3:2379", problem="no answer within 2 s")], MEMBERS),
+            ClusterState([seen(1), seen(2), Observation("h3:2379", problem="no answer within 2 s")], MEMBERS),
             "n3",
             "no answer within 2 s",
             "paused",
         ),
         (
-            Facts(
+            ClusterState(
                 [seen(1), seen(2), Observation("h3:2379", problem="its certificate is refused: it expired")],
                 MEMBERS,
             ),
@@ -145,13 +167,15 @@ def test_nothing_is_wrong() -> None:
             "It is running",
         ),
         (
-            Facts([seen(1), seen(2), seen(3)], (*MEMBERS[:2], replace(MEMBERS[2], is_learner=True))),
+            ClusterState([seen(1), seen(2), seen(3)], (*MEMBERS[:2], replace(MEMBERS[2], is_learner=True))),
             "n3",
             "has no vote",
             "member promote 3",
         ),
         (
-            Facts([seen(1), seen(2), seen(3)], (*MEMBERS[:2], replace(MEMBERS[2], name="", is_learner=True))),
+            ClusterState(
+                [seen(1), seen(2), seen(3)], (*MEMBERS[:2], replace(MEMBERS[2], name="", is_learner=True))
+            ),
             "3",
             "has no vote",
             "member promote 3",
@@ -162,39 +186,44 @@ def test_nothing_is_wrong() -> None:
             "never been started",
             "member remove 4",
         ),
-        (Facts([seen(1), seen(2, "log stalled: it hangs"), seen(3)], MEMBERS), "n2", "log stalled", "disk"),
         (
-            Facts([seen(1, "n2: no space for new writes: its disk is nearly full")], MEMBERS[:2]),
+            ClusterState([seen(1), seen(2, "log stalled: it hangs"), seen(3)], MEMBERS),
+            "n2",
+            "log stalled",
+            "disk",
+        ),
+        (
+            ClusterState([seen(1, "n2: no space for new writes: its disk is nearly full")], MEMBERS[:2]),
             "n2",
             "nearly full",
             "Remove other files",
         ),
         (
-            Facts([seen(1, "n2: no space"), seen(2), seen(3)], MEMBERS),
+            ClusterState([seen(1, "n2: no space"), seen(2), seen(3)], MEMBERS),
             "n2",
             "no space",
             "quorumlog compact",
         ),
         (
-            Facts([seen(1), seen(2), seen(3, applied=1)], MEMBERS),
+            ClusterState([seen(1), seen(2), seen(3, applied=1)], MEMBERS),
             "n3",
             "99,999 entries behind",
             "in a minute",
         ),
         (
-            Facts([seen(1, metrics={"process_open_fds": 900, "process_max_fds": 1000})], MEMBERS[:1]),
+            ClusterState([seen(1, metrics={"process_open_fds": 900, "process_max_fds": 1000})], MEMBERS[:1]),
             "n1",
             "900 of 1,000 files",
             "ss -tnp",
         ),
         (
-            Facts([seen(1, metrics={"quorumlog_moved": 1})], MEMBERS[:1]),
+            ClusterState([seen(1, metrics={"quorumlog_moved": 1})], MEMBERS[:1]),
             "n1",
             "no longer at http://h1:2380",
             "member update 1",
         ),
         (
-            Facts(
+            ClusterState(
                 [seen(1), seen(2, certificates_left_s={"clients": 5 * 86400, "other members": 2e6})],
                 MEMBERS[:2],
             ),
@@ -203,32 +232,34 @@ def test_nothing_is_wrong() -> None:
             "Replace the files",
         ),
         (
-            Facts([seen(1, certificates_left_s={"other members": -1})], MEMBERS[:1]),
+            ClusterState([seen(1, certificates_left_s={"other members": -1})], MEMBERS[:1]),
             "n1",
             "its certificate for other members has expired",
             "Replace the files",
         ),
         (
-            Facts([seen(1, clock_ahead_s=-1.0), seen(2, clock_ahead_s=59.0)], MEMBERS[:2]),
+            ClusterState([seen(1, clock_ahead_s=-1.0), seen(2, clock_ahead_s=59.0)], MEMBERS[:2]),
             "n2",
             "60 s ahead of that of n1",
             "Synchronize",
         ),
         (
-            Facts([seen(1), seen(2, release="1.1")], MEMBERS[:2]),
+            ClusterState([seen(1), seen(2, release="1.1")], MEMBERS[:2]),
             "",
             "different versions: n1 etcd, n2 1.1",
             "upgrade",
         ),
         (replace(WELL, attention=3), "", "3 distributed transactions need attention", "tx list --attention"),
         (
-            Facts([seen(1, metrics={"quorumlog_transactions_attention": 41})], MEMBERS[:1], attention=3),
+            ClusterState(
+                [seen(1, metrics={"quorumlog_transactions_attention": 41})], MEMBERS[:1], attention=3
+            ),
             "",
             "41 distributed transactions need attention",
             "tx list --attention",
         ),
         (
-            replace(WELL, failing=[Failing("http://pay:80/in", 420, 40, "HTTP 404")]),
+            replace(WELL, failing=[FailingService("http://pay:80/in", 420, 40, "HTTP 404")]),
             "http://pay:80/in",
             "HTTP 404. It has failed for 7 minutes, and 40 transactions wait",
             "tx retry",
@@ -236,7 +267,7 @@ def test_nothing_is_wrong() -> None:
         (replace(WELL, is_paused=True), "", "came from a backup", "tx resume"),
     ],
 )
-def test_what_is_wrong_and_what_to_do(facts: Facts, where: str, what: str, advice: str) -> None:
+def test_what_is_wrong_and_what_to_do(facts: ClusterState, where: str, what: str, advice: str) -> None:
     found = next(finding for finding in diagnose(facts) if what in finding.what)
     assert found.where == where
     assert advice in found.advice
@@ -268,7 +299,7 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
         one = seen(member)
         assert one.status is not None
         answered.append(replace(one, status=replace(one.status, unreached={2: reason, 9: reason})))
-    (found,) = diagnose(Facts(answered, MEMBERS))
+    (found,) = diagnose(ClusterState(answered, MEMBERS))
     assert (found.where, found.what) == ("n1, n3", f"cannot reach n2: {reason}")
     assert advice in found.advice
 
@@ -293,25 +324,25 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
 def test_a_status_line_is_recognized_by_its_beginning(line: str, section: Section) -> None:
     """A word that appears later in the line, or in the name of a member, must not select the advice."""
     members = (MEMBERS[0], replace(MEMBERS[1], name="recovering-2"))
-    (found,) = diagnose(Facts([seen(1, line), seen(2)], members))
+    (found,) = diagnose(ClusterState([seen(1, line), seen(2)], members))
     assert found.section == section
 
 
 def test_a_full_disk_gets_other_advice_than_a_full_quota() -> None:
     line = f"n1: no space for new writes: {describe_shortage(Shortage.DISK)}"
-    (found,) = diagnose(Facts([seen(1, line)], MEMBERS[:1]))
+    (found,) = diagnose(ClusterState([seen(1, line)], MEMBERS[:1]))
     assert found.advice.startswith("Remove other files")
 
 
 def test_the_state_of_the_ack_policy_is_one_finding_about_the_cluster() -> None:
-    (found,) = diagnose(Facts([seen(i, "ack policy recovering") for i in (1, 2, 3)], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(i, "ack policy recovering") for i in (1, 2, 3)], MEMBERS))
     assert (found.where, found.what) == ("", "ack policy recovering")
     assert "--recover-hold" in found.advice
 
 
 def test_a_recovering_ack_policy_costs_no_member_its_vote() -> None:
     """Otherwise an ordinary election looks like a lost majority, and the advice is force-new-cluster."""
-    found = diagnose(Facts([seen(i, "ack policy recovering", leader=0) for i in (1, 2, 3)], MEMBERS))
+    found = diagnose(ClusterState([seen(i, "ack policy recovering", leader=0) for i in (1, 2, 3)], MEMBERS))
     assert "3 of 3 voters answer" in found[0].what
     assert not [one for one in found if "force-new-cluster" in one.advice]
 
@@ -319,7 +350,9 @@ def test_a_recovering_ack_policy_costs_no_member_its_vote() -> None:
 def test_all_members_have_moved() -> None:
     """Without a leader, nobody can correct their addresses."""
     moved = [seen(i, leader=0, metrics={"quorumlog_moved": 1}) for i in (1, 2, 3)]
-    assert all("old address" in found.advice for found in diagnose(Facts(moved, MEMBERS)) if found.where)
+    assert all(
+        "old address" in found.advice for found in diagnose(ClusterState(moved, MEMBERS)) if found.where
+    )
 
 
 def test_a_member_that_lost_its_directory_is_replaced() -> None:
@@ -328,14 +361,16 @@ def test_a_member_that_lost_its_directory_is_replaced() -> None:
     assert other.status is not None
     other = replace(other, status=replace(other.status, unreached={3: OTHER_DISK}))
     for emptied in (silent(3), seen(3, RECOVERING, MISSING + "n2", leader=0)):
-        (found,) = diagnose(Facts([other, seen(2), emptied], MEMBERS))
+        (found,) = diagnose(ClusterState([other, seen(2), emptied], MEMBERS))
         assert found.where == "n3" and "another data directory" in found.what
         assert "quorumlog member replace 3 n3 --peer-urls http://h3:2380" in found.advice
 
 
 def test_a_new_cluster_does_not_look_like_one_without_a_majority() -> None:
     """The missing members never started, or they run. In both cases, no member may continue alone."""
-    facts = Facts([seen(1, "etcdserver: no leader", MISSING + "n3", leader=0), silent(2), silent(3)], MEMBERS)
+    facts = ClusterState(
+        [seen(1, "etcdserver: no leader", MISSING + "n3", leader=0), silent(2), silent(3)], MEMBERS
+    )
     (found,) = diagnose(facts)
     assert (found.where, found.section) == ("n1", Section.NOT_BEGUN)
 
@@ -346,9 +381,9 @@ def test_members_of_a_new_cluster_were_given_different_lists() -> None:
     reason = "h2:2380: refused: this member belongs to cluster 8, not 7"
     first = replace(first, status=replace(first.status, unreached={2: reason}))
     other = replace(other, status=replace(other.status, header=Header(8, 2, 1, 1)))
-    (together,) = diagnose(Facts([first, other]))
+    (together,) = diagnose(ClusterState([first, other]))
     assert "2 different clusters to begin: h1:2379; h2:2379" in together.what
-    (alone,) = diagnose(Facts([first]))
+    (alone,) = diagnose(ClusterState([first]))
     assert reason in alone.what
     for found in together, alone:
         assert "Compare --initial-cluster" in found.advice and found.section == Section.NOT_BEGUN
@@ -369,13 +404,13 @@ def test_some_wait_for_a_cluster_and_others_have_one(leader: int, what: str, adv
     """Without a leader, the others may be left over from before a restore."""
     waiting, other = seen(1, "etcdserver: no leader", MISSING + "n2", leader=0), seen(2, leader=leader)
     other = replace(other, status=replace(other.status, header=Header(8, 2, 1, 1)))
-    (found,) = diagnose(Facts([waiting, other]))
+    (found,) = diagnose(ClusterState([waiting, other]))
     assert what in found.what and advice in found.advice
 
 
 def test_without_a_majority_the_advice_changes_no_members() -> None:
     added = Member(4, "", ("http://h4:2380",), (), False)
-    found = diagnose(Facts([seen(1, leader=0), silent(2), silent(3)], (*MEMBERS, added)))
+    found = diagnose(ClusterState([seen(1, leader=0), silent(2), silent(3)], (*MEMBERS, added)))
     assert not [one for one in found if "quorumlog member re" in one.advice]
 
 
@@ -413,25 +448,27 @@ def headings(page: str, start: str = "\n") -> set[str]:
 
 def test_a_finding_of_all_members_is_reported_once() -> None:
     line = "n3: its state differs from that of the majority of the members"
-    (found,) = diagnose(Facts([seen(i, line) for i in (1, 2, 3)], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(i, line) for i in (1, 2, 3)], MEMBERS))
     assert f"{found.where}: {found.what}" == line
 
 
 def test_an_activated_alarm_is_reported_once_with_advice() -> None:
     lines = f"{ALARM_ACTIVATED}NOSPACE", "alarm:NOSPACE ", "memberID:1 alarm:NOSPACE "
-    (found,) = diagnose(Facts([seen(i, *lines, release="1.0") for i in (1, 2, 3)], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(i, *lines, release="1.0") for i in (1, 2, 3)], MEMBERS))
     assert found.what == lines[0] and "alarm disarm" in found.advice
 
 
 @pytest.mark.parametrize("page", ["", "<html> <body>", "[1]", '{"quorumlog": 1}', '{"etcdserver": "3.5.1"}'])
 def test_the_page_of_another_program_is_ignored(page: str) -> None:
     """A proxy may answer instead of the member."""
-    assert _numbers(page + "\nprocess_open_fds 9 1700000000\nprocess_max_fds 10\n") == {"process_max_fds": 10}
+    assert _metric_totals(page + "\nprocess_open_fds 9 1700000000\nprocess_max_fds 10\n") == {
+        "process_max_fds": 10
+    }
 
 
 def test_metrics_are_sums_over_their_labels() -> None:
     page = '# TYPE calls counter\ncalls{code="OK"} 2.0\ncalls{code="a b"} 3e0\nother 1\n'
-    assert _numbers(page) == {"calls": 5, "other": 1}
+    assert _metric_totals(page) == {"calls": 5, "other": 1}
 
 
 @pytest.mark.parametrize(
@@ -445,22 +482,22 @@ def test_metrics_are_sums_over_their_labels() -> None:
 )
 def test_the_clock_that_differs_is_named(ahead_s, what) -> None:
     observed = [seen(i, clock_ahead_s=each) for i, each in enumerate(ahead_s, 1)]
-    (found,) = diagnose(Facts(observed, MEMBERS[: len(observed)]))
+    (found,) = diagnose(ClusterState(observed, MEMBERS[: len(observed)]))
     assert (found.where, found.what) == ("n2", f"its clock is {what} that of n1")
 
 
 def test_a_successor_may_have_another_address() -> None:
-    (found,) = diagnose(Facts([seen(1), seen(2), silent(3)], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(1), seen(2), silent(3)], MEMBERS))
     assert "At another address: quorumlog member replace 3 n3 --peer-urls NEW_URL" in found.advice
 
 
 def test_a_stale_client_url_is_not_called_damage() -> None:
-    (found,) = diagnose(Facts([seen(1, release="1"), seen(2, release="1"), silent(3)], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(1, release="1"), seen(2, release="1"), silent(3)], MEMBERS))
     assert "http://h3:2379" in found.what and "outdated" in found.advice and found.section is None
 
 
 def test_a_member_that_fails_a_linearizable_read() -> None:
-    (found,) = diagnose(Facts([seen(1), seen(2, read_failure="timed out"), seen(3)], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(1), seen(2, read_failure="timed out"), seen(3)], MEMBERS))
     assert (found.where, found.what, found.is_urgent) == ("n2", "fails a linearizable read: timed out", True)
 
 
@@ -499,7 +536,7 @@ def test_members_of_an_old_cluster_are_distinguished_from_the_new_one() -> None:
     assert alone.status is not None
     header = replace(alone.status.header, cluster_id=8)
     alone = replace(alone, status=replace(alone.status, header=header))
-    (found,) = diagnose(Facts([seen(1, leader=0), seen(2, leader=0), alone], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(1, leader=0), seen(2, leader=0), alone], MEMBERS))
     assert "2 clusters, with different data: h1:2379, h2:2379; h3:2379" in found.what
 
 
@@ -509,12 +546,12 @@ def test_an_emptied_member_does_not_know_a_restored_cluster() -> None:
     assert emptied.status is not None
     header = replace(emptied.status.header, cluster_id=8)
     emptied = replace(emptied, status=replace(emptied.status, header=header))
-    (found,) = diagnose(Facts([seen(1), seen(2), emptied], MEMBERS))
+    (found,) = diagnose(ClusterState([seen(1), seen(2), emptied], MEMBERS))
     assert found.where == "h3:2379" and "quorumlog member replace" in found.advice
 
 
 def test_each_of_two_members_gets_its_own_finding() -> None:
-    found = diagnose(Facts([seen(1), seen(2, RECOVERING), seen(3, RECOVERING)], MEMBERS))
+    found = diagnose(ClusterState([seen(1), seen(2, RECOVERING), seen(3, RECOVERING)], MEMBERS))
     assert [one.where for one in found] == ["n2", "n3"]
 
 
@@ -550,9 +587,9 @@ def test_no_data_directory(tmp_path: Path) -> None:
 
 
 def test_a_member_without_space_for_the_newest_format_is_named_with_the_cure() -> None:
-    first, *others = WELL.seen
+    first, *others = WELL.observations
     why = obstacle(Estimate(3_400_000, 18_000_000, 17_000_000), 15_000_000, math.inf)
     short = replace(first, status=replace(first.status, storage_format_obstacle=why))
-    [found] = diagnose(Facts([short, *others], MEMBERS))
+    [found] = diagnose(ClusterState([short, *others], MEMBERS))
     assert found.where == "n1" and "would take about 18.0 MB" in found.what and not found.is_urgent
     assert found.advice.startswith("Raise --quota-backend-bytes from 15000000 to at least 20000000")

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from quorumlog_cli.doctor.cluster import diagnose
-from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Section
-from quorumlog_cli.doctor.outsiders import reported_outsiders
+from quorumlog_cli.doctor.observations import ClusterState
+from quorumlog_cli.doctor.peers import reported_outsiders
 from quorumlog_server.monitoring.metrics import as_text, outsider_metrics
 from raft import OutsiderKind
 from raft.transport.interface import TransportStats
@@ -33,11 +33,11 @@ def having_met(kind: OutsiderKind, **status):
     ],
 )
 def test_each_kind_is_reported_with_its_addresses(kind, section, is_urgent) -> None:
-    [found] = diagnose(Facts([having_met(kind), seen(2), seen(3)], MEMBERS))
+    [found] = diagnose(ClusterState([having_met(kind), seen(2), seen(3)], MEMBERS))
     assert (found.section, found.is_urgent) == (section, is_urgent)
     assert found.what.endswith("h1:2379 has met ab, old2:2380")
 
 
 def test_the_member_with_the_real_data_gets_no_advice_that_assumes_one_cluster() -> None:
-    [found] = diagnose(Facts([having_met(OutsiderKind.OTHER_FOUNDING, leader=0)], MEMBERS))
+    [found] = diagnose(ClusterState([having_met(OutsiderKind.OTHER_FOUNDING, leader=0)], MEMBERS))
     assert "two clusters" in found.what and "Delete nothing" in found.advice

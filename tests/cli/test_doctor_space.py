@@ -11,8 +11,8 @@ from kvstore.storage.usage import Usage
 from kvstore.store import Store
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.examination import examine
-from quorumlog_cli.doctor.facts import Facts
-from quorumlog_cli.doctor.space import reported_space_left
+from quorumlog_cli.doctor.members import reported_space_left
+from quorumlog_cli.doctor.observations import ClusterState
 from quorumlog_server.monitoring import forecast as forecast_module
 from quorumlog_server.monitoring.forecast import DAY_S, HOUR_S, SAMPLE_INTERVAL_S, SpaceForecast
 from quorumlog_server.monitoring.metrics import as_text
@@ -25,9 +25,9 @@ def test_doctor_reads_the_metric():
     for now_s in range(0, 4 * DAY_S, SAMPLE_INTERVAL_S):
         forecast.add({"quota": 9 * DAY_S - now_s, "disk": 19 * DAY_S - now_s})
     left = reported_space_left(as_text([forecast.metric()]))
-    [found] = diagnose(Facts([seen(1, space_left_s=left)], MEMBERS[:1]))
+    [found] = diagnose(ClusterState([seen(1, space_left_s=left)], MEMBERS[:1]))
     assert (found.what, found.is_urgent) == ("at the present growth, its quota is full in 5 days", False)
-    [found] = diagnose(Facts([seen(1, space_left_s={"disk": 5 * HOUR_S})], MEMBERS[:1]))
+    [found] = diagnose(ClusterState([seen(1, space_left_s={"disk": 5 * HOUR_S})], MEMBERS[:1]))
     assert (found.what, found.is_urgent) == ("at the present growth, its disk is full in 5 hours", True)
 
 
@@ -39,6 +39,6 @@ async def test_a_member_measures_its_disk_and_its_quota(tmp_path, monkeypatch):
     config = config_for(tmp_path / "n1", "--quota-backend-bytes=100000000")
     async with running(config), Client(config.listen_client_urls) as client, asyncio.timeout(60):
         await served(client)
-        while not (left_s := (await examine(client, 60, None)).seen[0].space_left_s):  # noqa: ASYNC110
+        while not (left_s := (await examine(client, 60, None)).observations[0].space_left_s):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
     assert left_s["disk"] > 0 and left_s["quota"] == 90_000_000

@@ -10,8 +10,8 @@ import pytest
 
 from kvstore.client import AckMember, AckRule, AckSettings, AckStatus, Header, Member
 from quorumlog_cli.doctor import cluster, examination
-from quorumlog_cli.doctor.facts import Facts
 from quorumlog_cli.doctor.findings import Finding
+from quorumlog_cli.doctor.observations import ClusterState
 from quorumlog_cli.doctor.tolerance import describe_tolerance, find_tolerance
 from quorumlog_cli.main import main
 from tests.cli.observations import MEMBERS, seen
@@ -20,7 +20,7 @@ TWO_ZONES = (AckRule("zone", "", 2),)
 SURVIVES, FAILS = "survives the loss of", "can fail with the loss of"
 
 
-def facts(zones: str, down=(), learners=(), **settings) -> Facts:
+def facts(zones: str, down=(), learners=(), **settings) -> ClusterState:
     """`zones` has a letter for each member, or "-". Only the leader answers the doctor."""
     labels = {i: () if zone == "-" else (("zone", zone),) for i, zone in enumerate(zones, 1)}
     reported = tuple(
@@ -29,7 +29,7 @@ def facts(zones: str, down=(), learners=(), **settings) -> Facts:
     )
     acks = AckStatus(Header(7, 1, 1, 1), AckSettings(**settings), "sync", 1, reported, 1, True, 0, {})
     members = [Member(i, f"n{i}", (), (), i in learners) for i in labels]
-    return Facts([seen(1)], members, acks=acks)
+    return ClusterState([seen(1)], members, acks=acks)
 
 
 def line(zones: str, **options) -> str:
@@ -66,12 +66,12 @@ def test_the_ack_policy(zones, options, expected) -> None:
 
 def test_members_that_are_down_are_lost_already() -> None:
     expected = f"with n3 down, the majority {FAILS} 1 member"
-    of_etcd = find_tolerance(Facts([seen(1), seen(2)], MEMBERS))
+    of_etcd = find_tolerance(ClusterState([seen(1), seen(2)], MEMBERS))
     assert line("---", down=[3]) == describe_tolerance(of_etcd) == expected
 
 
 def test_nothing_is_promised_without_a_leader() -> None:
-    assert find_tolerance(Facts([seen(i, leader=0) for i in (1, 2, 3)], MEMBERS)) is None
+    assert find_tolerance(ClusterState([seen(i, leader=0) for i in (1, 2, 3)], MEMBERS)) is None
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_a_better_placement_is_advised(zones, options, place) -> None:
 def doctor(monkeypatch, capsys):
     """Runs the command on these facts and findings. Returns its status, its output and its errors."""
 
-    def run(facts: Facts, *arguments: str, found=(), is_terminal=False):
+    def run(facts: ClusterState, *arguments: str, found=(), is_terminal=False):
         monkeypatch.setattr(examination, "examine", AsyncMock(return_value=facts))
         monkeypatch.setattr(cluster, "diagnose", lambda _: found)
         monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
@@ -126,7 +126,7 @@ def test_the_json_stays_a_list_unless_the_tolerance_is_requested(doctor) -> None
             "advice": ["to tolerate more failures, replace a voter in zone a by one in a new zone"],
         },
     }
-    leaderless = Facts([seen(1, leader=0)], MEMBERS)
+    leaderless = ClusterState([seen(1, leader=0)], MEMBERS)
     assert json.loads(doctor(leaderless, "-o", "json", "--tolerance")[1])["tolerance"] is None
 
 

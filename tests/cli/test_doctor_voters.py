@@ -6,13 +6,13 @@ import time
 from dataclasses import replace
 
 from quorumlog_cli.doctor.cluster import diagnose
-from quorumlog_cli.doctor.facts import Facts
-from quorumlog_cli.doctor.voters import LAST_REMOVAL, RECENT_S, TARGET
+from quorumlog_cli.doctor.observations import ClusterState
+from quorumlog_cli.doctor.policies import LAST_REMOVAL, RECENT_S, TARGET
 from tests.cli.observations import MEMBERS, seen
 
 
 def said(*metrics, members=MEMBERS) -> list[str]:
-    found = diagnose(Facts([seen(i, metrics=each) for i, each in enumerate(metrics, 1)], members))
+    found = diagnose(ClusterState([seen(i, metrics=each) for i, each in enumerate(metrics, 1)], members))
     assert not any(finding.is_urgent for finding in found)
     return [finding.what for finding in found]
 

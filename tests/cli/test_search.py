@@ -9,8 +9,7 @@ import pytest
 
 from kvstore.client import LeaseStatus, LockTimeout
 from quorumlog_cli.testing import Inconclusive
-from quorumlog_cli.testing.calls import Call
-from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.requests import Call, Request
 from quorumlog_cli.testing.search import late, pytest_runs
 from quorumlog_cli.testing.search import search as module
 from quorumlog_cli.testing.search.cases import (
@@ -95,7 +94,7 @@ def test_a_fault_is_not_blamed_for_a_blocked_event_loop(is_stall_enough):
     errors = {1: KeyError(), 3: KeyError() if is_stall_enough else None}
     search, result, cases = searched(errors, fields={"stalls_s": [0, 2]})
     assert cases[3:5] == [None, [0, 3]]
-    assert (result.error is None) == ("async with" in search.shortfall()) == is_stall_enough
+    assert (result.error is None) == ("async with" in (search.shortfall() or "")) == is_stall_enough
 
 
 CALLS = [
@@ -130,7 +129,7 @@ def test_a_check_that_needs_the_compacted_history_fails_no_case():
 def test_hidden_writes_are_always_counted_but_fail_no_test_with_the_default_faults(faults):
     search, _, _ = searched(fields={"hidden": [Hidden(PUT, True)]}, faults=faults)
     assert search.summary(names_cases=False)[-1].endswith("because of without_faults(): put (1)")
-    assert ("hid writes" in search.shortfall()) == bool(faults)
+    assert ("hid writes" in (search.shortfall() or "")) == bool(faults)
 
 
 def test_raises_allows_an_error_only_after_a_fault_and_never_an_assertion():

@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 import pytest
 
 from quorumlog import Saga
-from quorumlog_cli.testing.calls import Call, Reply, json_fields
 from quorumlog_cli.testing.exchanges import Interceptor
 from quorumlog_cli.testing.participant_links import ParticipantLinks
+from quorumlog_cli.testing.requests import Call, Reply, json_fields
 from quorumlog_cli.testing.search import call_faults
 from quorumlog_cli.testing.search.cases import ACTION_KINDS, ENDED_TOO_SOON, Case, cases_at
 from quorumlog_cli.testing.search.injector import Injector

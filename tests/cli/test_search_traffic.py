@@ -188,7 +188,8 @@ async def test_a_partition_lasts_until_the_checks_its_limit_or_the_end_of_the_te
         running.cancel()
     await asyncio.wait([running])
     cluster._heal_peer_links.assert_called_once()
-    assert ("partition_s" in fault.remark) == (end == "limit") and "n2 | n1 n3" in timeline.render({})[0]
+    assert ("partition_s" in (fault.remark or "")) == (end == "limit")
+    assert "n2 | n1 n3" in timeline.render({})[0]
 
 
 def test_serializable_reads_are_marked():

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.client import Header, Member, MemberStatus
 from quorumlog_cli.commands.top import compare, frame
-from quorumlog_cli.doctor.facts import Facts, Observation
+from quorumlog_cli.doctor.observations import ClusterState, Observation
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.endpoints import refusing_endpoint
 
@@ -33,7 +33,7 @@ def seen(member: int, revision: int, *errors: str, syncs: int, took_s: float, re
     return Observation(f"h{member}:2379", status, metrics=metrics)
 
 
-BEFORE = Facts(
+BEFORE = ClusterState(
     [
         seen(1, 100, syncs=10, took_s=1, requests=1000),
         seen(2, 100, syncs=10, took_s=1, requests=50),
@@ -44,7 +44,7 @@ BEFORE = Facts(
 
 
 def test_a_screen_shows_what_happened_since_the_last_one() -> None:
-    now = Facts(
+    now = ClusterState(
         [
             seen(1, 4100, syncs=20, took_s=1.02, requests=5000),
             seen(2, 4090, "slow disk", syncs=20, took_s=1.5, requests=51),
@@ -64,7 +64,7 @@ def test_a_screen_shows_what_happened_since_the_last_one() -> None:
 
 
 def test_a_member_that_was_started_again_has_no_rates_yet() -> None:
-    now = Facts([seen(1, 100, syncs=1, took_s=0.1, requests=3)], MEMBERS)
+    now = ClusterState([seen(1, 100, syncs=1, took_s=0.1, requests=3)], MEMBERS)
     reading = compare(BEFORE, now, 2.0, AT)
     assert (reading.writes_per_s, reading.write_s, reading.slowest_disk) == (0, None, None)
     assert (reading.members[0].requests_per_s, reading.members[0].sync_s) == (None, None)

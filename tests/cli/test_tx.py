@@ -28,8 +28,8 @@ from quorumlog_cli.commands.tx.options import (
     coordinator_urls,
 )
 from quorumlog_cli.console.exits import Exit
-from quorumlog_cli.tx.client import AskError, CoordinatorClient
-from quorumlog_cli.tx.participants import participant_rows
+from quorumlog_cli.tx.client import CoordinatorClient, RequestError
+from quorumlog_cli.tx.rendering import participant_rows
 from tests.cli.helpers import Outcome, assert_one_line, ok
 from tests.support.coordinator.acks import DEGRADED, MET, UNKNOWN, UNMET
 from tests.support.coordinator.fake import (
@@ -397,7 +397,7 @@ def acted(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> list[tuple]
 
     def act(_: object, gid: str, how: str, parameters: dict, value: str | None) -> dict:
         if gid == "c":
-            raise AskError("refused: workflow c has no such step", Exit.REFUSED)
+            raise RequestError("refused: workflow c has no such step", Exit.REFUSED)
         if "dry_run" not in parameters:
             actions.append((gid, how, parameters, value))
         return transaction(gid) | {"effects": ["It goes on."]}
@@ -735,7 +735,7 @@ UNSURE = (503, {"error": "timed out", "applied": "unknown", "retry": True})
     ],
 )
 def test_a_change_that_is_unsafe_to_repeat_is_sent_once(fake: FakeCoordinator, path: str, change) -> None:
-    with FakeCoordinator() as first, pytest.raises(AskError, match=r"outcome unknown.*before you retry"):
+    with FakeCoordinator() as first, pytest.raises(RequestError, match=r"outcome unknown.*before you retry"):
         first.failures[path] = UNSURE
         change(CoordinatorClient(f"{first.url},{fake.url}", token="", timeout_s=60))
     assert [method for method, _ in first.requests + fake.requests].count("POST") == 1

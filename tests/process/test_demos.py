@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.checking.history_file import read_history
-from quorumlog_cli.cluster.scratch import scratch_directory
+from quorumlog_cli.cluster.disk import scratch_directory
 from quorumlog_cli.history.rpc import Rpc
 from tests.support.cluster.cluster import wait_until
 
@@ -203,7 +203,7 @@ async def test_the_next_demonstration_removes_the_files_of_a_killed_one(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     source = (
-        "from quorumlog_cli.cluster.scratch import *\n"
+        "from quorumlog_cli.cluster.disk import *\n"
         "with scratch_directory() as d: print(d, flush=True); input()"
     )
     living = await asyncio.create_subprocess_exec(

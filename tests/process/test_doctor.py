@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import pytest
 
 from kvstore.client import AckSettings
-from quorumlog_cli.doctor.metrics import samples
+from quorumlog_cli.doctor.observations import samples
 from tests.support.cluster.cluster import run, wait_until
 from tests.support.cluster.troubles import LEARNER, VOTERS, NeverExiting, hanging_flush
 from tests.support.etcd import ETCDCTL

@@ -15,7 +15,7 @@ from kvstore.client.connection import Method
 from kvstore.commands import CommandKind
 from kvstore.pb import lock_pb2, rpc_pb2
 from ngrpc import ServerContext
-from quorumlog_cli.doctor.acks import diagnose_acks
+from quorumlog_cli.doctor.policies import diagnose_acks
 from quorumlog_server.member.backend import ClusterView
 from quorumlog_server.monitoring.metrics import ack_metrics
 from raft import AckPolicy

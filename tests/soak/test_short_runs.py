@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 from kvstore.checking.history import History, Operation, Put
-from quorumlog_cli.history.calls import perform
-from quorumlog_cli.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc, perform
 from tests.soak import kill_rounds, watch_and_lock
 from tests.soak.beside_etcd import beside_etcd
 from tests.soak.common import run_briefly

@@ -11,12 +11,12 @@ from contextlib import closing
 from typing import Final
 
 from quorumlog._protocol.holds import OTHER_END, OTHER_STEP
-from quorumlog_cli.commands.tx.interventions import Intervening, Intervention, concurrently
+from quorumlog_cli.commands.tx.interventions import Intervention, InterventionRun, concurrently
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import short
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.progress import Progress
-from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
 
 _PARAMETERS: Final = ("event", "message", "message_id", "step", "reason")
 
@@ -31,7 +31,8 @@ def _warning(workflow: Json) -> Iterator[str]:
 
 
 def _unless_restored(workflow: Json) -> Json:
-    """A filter that is meant for a deploy's harmless difference must not get an order charged twice."""
+    """Refuse a workflow that is held after a restore: a filter meant for a deploy must not repeat its
+    work."""
     if not (workflow["attention"] or "").startswith((OTHER_STEP, OTHER_END)):
         return workflow
     return {**workflow, "refusal": "it could repeat or undo work from before a restore. Accept it by its id"}
@@ -49,8 +50,8 @@ _ACTIONS: Final = {
 }
 
 
-class Acting(Intervening):
-    """One run of one of these commands."""
+class WorkflowInterventionRun(InterventionRun):
+    """One invocation of send, done, rerun, release or accept."""
 
     def __init__(self, args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
         super().__init__(args, client, output, _ACTIONS[args.command.removeprefix("tx ")])
@@ -60,35 +61,37 @@ class Acting(Intervening):
             raise UsageError("filters select only workflows here")
 
     def _request(self, gid: str, **more: str) -> Json:
-        return self._client.act(gid, self._what.name, self._parameters | more, self._value)
+        return self._client.act(gid, self._intervention.name, self._parameters | more, self._value)
 
     def _search(self, query: dict[str, str]) -> list[Json]:
         found = self._with_effects(super()._search(query | {"type": "workflow"}))
-        return [*map(_unless_restored, found)] if self._what.name == "accept" else found
+        return [*map(_unless_restored, found)] if self._intervention.name == "accept" else found
 
     def _named(self, gids: Sequence[str]) -> list[Json]:
         return self._with_effects(super()._named(gids))
 
     def _with_effects(self, found: list[Json]) -> list[Json]:
-        """Add what would happen to each workflow, or why the coordinator would refuse. Raises AskError."""
+        """Add each workflow's effects, or why the coordinator would refuse. Raises RequestError."""
         existing = {each["gid"]: dict(each) for each in found if each["status"]}
         dry_runs = concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
         with Progress() as progress, closing(dry_runs):
             for number, (gid, answer) in enumerate(dry_runs, 1):
-                progress.tell(f"{number} of {len(existing)} checked")
-                if not isinstance(answer, AskError):
+                progress.update(f"{number} of {len(existing)} checked")
+                if not isinstance(answer, RequestError):
                     existing[gid]["effects"] = answer["effects"]
                 elif answer.exit_status is Exit.REFUSED:
                     existing[gid]["refusal"] = self._without_id(answer, gid).removeprefix("refused: ")
                 else:
-                    raise AskError(f"a dry run has failed, so nothing was done: {answer}", Exit.UNAVAILABLE)
+                    raise RequestError(
+                        f"a dry run has failed, so nothing was done: {answer}", Exit.UNAVAILABLE
+                    )
         return [existing.get(each["gid"], each) for each in found]
 
-    def _left_alone(self, transaction: Json) -> str:
-        return transaction.get("refusal") or super()._left_alone(transaction)
+    def _skip_reason(self, transaction: Json) -> str | None:
+        return transaction.get("refusal") or super()._skip_reason(transaction)
 
     def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
-        return self._what.warning(found[0]) if len(found) == 1 else self._in_groups(found)
+        return self._intervention.warning(found[0]) if len(found) == 1 else self._in_groups(found)
 
     def _describe(self, now: Json) -> str:
-        return self._what.result
+        return self._intervention.result

@@ -78,8 +78,8 @@ def _saga_test(saga: Json) -> Iterator[str]:
     yield "    testing.everywhere(saga, fresh=fresh, check=check, services=SERVICES)"
 
 
-def _untestable_feature(saga: Json) -> str:
-    """Return what a saga does that its test would not; "" if nothing."""
+def _untestable_feature(saga: Json) -> str | None:
+    """Return what a saga does that its test would not; None if nothing."""
     if not saga["calls"]:
         raise NotTestable(f"the steps of {saga['gid']} are no longer kept")
     try:
@@ -97,7 +97,7 @@ def _untestable_feature(saga: Json) -> str:
             method_of(call["url"]) or call.get("is_binary") for call in saga["calls"]
         ),
     }
-    return next((feature for feature, is_used in features.items() if is_used), "")
+    return next((feature for feature, is_used in features.items() if is_used), None)
 
 
 def _head(transaction: Json, names: str) -> Iterator[str]:

@@ -9,16 +9,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from quorumlog_cli.commands.tx import action_options
-from quorumlog_cli.commands.tx.options import (
-    add_coordinator_options,
-    add_filters,
-    coordinator_urls,
-    filter_text,
-    filters,
-    token,
-    transaction_id,
-)
+from quorumlog_cli.commands.tx import options
 from quorumlog_cli.console.arguments import add_command, add_group, count, duration_s, tls_files
 from quorumlog_cli.console.confirmation import check_confirmation, confirms, not_confirmed
 from quorumlog_cli.console.exits import Exit, UsageError, complain
@@ -299,14 +290,14 @@ def add_arguments(subparsers: Any) -> None:
     commands = add_group(subparsers, "tx", "inspect distributed transactions and intervene", _HELP, _EPILOG)
 
     listing = _command(commands, "list", run_list, "list transactions", _LIST_HELP, _LIST_EXAMPLES)
-    add_filters(listing)
+    options.add_filters(listing)
     listing.add_argument(
         "--limit", metavar="N", type=count, default=100, help="list at most N (default: 100)"
     )
     listing.add_argument("--cursor", metavar="TEXT", default="", help="continue after the previous page")
 
     show = _command(commands, "show", run_show, "show one in detail", _SHOW_HELP, _SHOW_EXAMPLES)
-    show.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
+    show.add_argument("gid", metavar="ID", type=options.transaction_id, help="the id of the transaction")
     show.add_argument("--step", metavar="STEP", help="of a workflow: only this step, such as 02, in full")
     show.add_argument("--limit", metavar="N", type=count, help="of a workflow: show N steps (default: 100)")
     show.add_argument(
@@ -316,7 +307,7 @@ def add_arguments(subparsers: Any) -> None:
     timeline = _command(
         commands, "timeline", run_timeline, "list the attempts of one", _TIMELINE_HELP, _TIMELINE_EXAMPLES
     )
-    timeline.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
+    timeline.add_argument("gid", metavar="ID", type=options.transaction_id, help="the id of the transaction")
 
     lint = _command(commands, "lint", run_lint, "check requests for mistakes", _LINT_HELP, _LINT_EXAMPLES)
     lint.add_argument("files", metavar="FILE", nargs="+", help="a request as JSON, or - for standard input")
@@ -333,13 +324,13 @@ def add_arguments(subparsers: Any) -> None:
     purge = _command(
         commands, "purge", run_purge, "remove finished ones, and keep their ids", _PURGE_HELP, _PURGE_EXAMPLES
     )
-    add_filters(purge, only_finished=True)
-    action_options.add_confirmation(purge)
+    options.add_filters(purge, only_finished=True)
+    options.add_confirmation(purge)
 
     export = _command(
         commands, "export", run_export, "write transactions as JSON lines", _EXPORT_HELP, _EXPORT_EXAMPLES
     )
-    add_filters(export)
+    options.add_filters(export)
     export.add_argument(
         "--as-test", action="store_true", help="write a single transaction as a test in Python"
     )
@@ -369,8 +360,8 @@ def _add_interventions(commands: Any) -> None:
         ("stop", "stop for good, without compensation", _STOP_HELP, _STOP_EXAMPLES),
     ):
         parser = _command(commands, name, run_intervention, summary, description, examples)
-        add_filters(parser)
-        action_options.add_confirmation(parser)
+        options.add_filters(parser)
+        options.add_confirmation(parser)
         parser.add_argument("--reason", metavar="TEXT", default="", help="why; recorded in the timeline")
 
 
@@ -385,15 +376,17 @@ def _add_repairs(commands: Any) -> None:
         parser = _command(
             commands, name, run_done if name == "done" else run_repair, summary, description, example
         )
-        gid = parser.add_argument("gid", metavar="ID", type=transaction_id, help="the id of the transaction")
+        gid = parser.add_argument(
+            "gid", metavar="ID", type=options.transaction_id, help="the id of the transaction"
+        )
         step = parser.add_argument(
             "step", metavar="STEP", help="the call, as `tx show` names it: e.g. 02/action"
         )
         if name == "done":
             gid.required = step.required = False  # with nargs="?", no option could stand between the two
-            action_options.add_value(parser, "--result", "for a workflow: the result of the step")
-            action_options.add_confirmation(parser)
-            add_filters(parser, with_ids=False)
+            options.add_value(parser, "--result", "for a workflow: the result of the step")
+            options.add_confirmation(parser)
+            options.add_filters(parser, with_ids=False)
         if name == "redirect":
             parser.add_argument("url", metavar="URL", help="the new URL of the call")
         parser.add_argument("--reason", metavar="TEXT", required=True, help="why; recorded in the timeline")
@@ -401,23 +394,19 @@ def _add_repairs(commands: Any) -> None:
 
 def _add_actions(commands: Any) -> None:
     summary = "send workflows an event or a message"
-    action_options.add_send_options(
-        _command(
-            commands, "send", run_action, summary, action_options.SEND_HELP, action_options.SEND_EXAMPLES
-        )
+    options.add_send_options(
+        _command(commands, "send", run_action, summary, options.SEND_HELP, options.SEND_EXAMPLES)
     )
     summary = "undo steps of workflows, and run them again"
-    action_options.add_rerun_options(
-        _command(
-            commands, "rerun", run_action, summary, action_options.RERUN_HELP, action_options.RERUN_EXAMPLES
-        )
+    options.add_rerun_options(
+        _command(commands, "rerun", run_action, summary, options.RERUN_HELP, options.RERUN_EXAMPLES)
     )
     summary = "release workflows that are held after a restore"
-    texts = action_options.RELEASE_HELP, action_options.RELEASE_EXAMPLES
-    action_options.add_selection(_command(commands, "release", run_action, summary, *texts))
+    texts = options.RELEASE_HELP, options.RELEASE_EXAMPLES
+    options.add_selection(_command(commands, "release", run_action, summary, *texts))
     summary = "let workflows go on whose replay has other data"
-    texts = action_options.ACCEPT_HELP, action_options.ACCEPT_EXAMPLES
-    action_options.add_selection(_command(commands, "accept", run_action, summary, *texts))
+    texts = options.ACCEPT_HELP, options.ACCEPT_EXAMPLES
+    options.add_selection(_command(commands, "accept", run_action, summary, *texts))
 
 
 def _add_schedules(commands: Any) -> None:
@@ -438,13 +427,17 @@ def _add_census(commands: Any) -> None:
     workers = _command(
         commands, "workers", run_census, "list the workers of workflows", _WORKERS_HELP, _WORKERS_EXAMPLES
     )
-    workers.add_argument("--function", metavar="NAME", type=filter_text, help="only those that can run it")
+    workers.add_argument(
+        "--function", metavar="NAME", type=options.filter_text, help="only those that can run it"
+    )
     functions = _command(
         commands, "functions", run_census, "count workflows by function", _FUNCTIONS_HELP, _FUNCTIONS_EXAMPLES
     )
     functions.add_argument("--unserved", action="store_true", help="only those that no live worker defines")
     for parser in workers, functions:
-        parser.add_argument("--service", metavar="NAME", type=filter_text, help="only those of this service")
+        parser.add_argument(
+            "--service", metavar="NAME", type=options.filter_text, help="only those of this service"
+        )
         parser.add_argument(
             "--limit", metavar="N", type=count, default=1_000, help="list at most N (default: 1000)"
         )
@@ -454,7 +447,7 @@ def _command(
     commands: Any, name: str, run_it: Any, summary: str, description: str, examples: str
 ) -> argparse.ArgumentParser:
     parser = add_command(commands, f"tx {name}", run_it, summary, description, examples, asks_endpoints=False)
-    add_coordinator_options(parser)
+    options.add_coordinator_options(parser)
     return parser
 
 
@@ -467,24 +460,24 @@ def _with_coordinator(
 
 @_with_coordinator
 def run_list(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
-    from quorumlog_cli.tx import story
+    from quorumlog_cli.tx import rendering
 
-    query = [*filters(args), ("limit", str(args.limit))]
+    query = [*options.filters(args), ("limit", str(args.limit))]
     page = client.transactions([*query, ("cursor", args.cursor)] if args.cursor else query)
     if output.is_json:
         output.json(page)
         return
-    rows = story.list_rows(page["transactions"], client.now)
+    rows = rendering.list_rows(page["transactions"], client.now)
     if output.is_table:
-        output.text_lines(columns([story.LIST_HEADER, *rows]) if rows else ["No transaction matches."])
+        output.text_lines(columns([rendering.LIST_HEADER, *rows]) if rows else ["No transaction matches."])
     else:
         for row in rows:
             output.line(", ".join(row))
     output.flush()
-    has_both = 0 < len(args.gids) < len(filters(args))
+    has_both = 0 < len(args.gids) < len(options.filters(args))
     if any("explanation" not in transaction for transaction in page["transactions"]):
         ignored = ". With ids, it ignores the filters" if has_both else ""
-        complain("quorumlog tx list", story.UNEXPLAINED + ignored)
+        complain("quorumlog tx list", rendering.UNEXPLAINED + ignored)
     missing = set(args.gids) - {transaction["gid"] for transaction in page["transactions"]}
     if missing and not page["next_cursor"]:
         why = "not found, or not matched by the filters" if has_both else "not found"
@@ -495,29 +488,29 @@ def run_list(args: argparse.Namespace, client: CoordinatorClient, output: Output
 
 @_with_coordinator
 def run_show(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
-    from quorumlog_cli.tx import story
+    from quorumlog_cli.tx import rendering
 
     transaction = client.transaction(args.gid)
     query = [(name, str(value)) for name in ("step", "limit", "offset") if (value := getattr(args, name))]
     if query or transaction["type"] == "workflow":
-        transaction = {**transaction, "story": client.story(args.gid, query)}
+        transaction = {**transaction, "story": client.history(args.gid, query)}
     if output.is_json:
         output.json(transaction)
         return
-    output.text_lines(story.describe(transaction, client.now, is_one_step=bool(args.step)))
+    output.text_lines(rendering.describe(transaction, client.now, is_one_step=bool(args.step)))
 
 
 @_with_coordinator
 def run_timeline(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
-    from quorumlog_cli.tx import story
+    from quorumlog_cli.tx import rendering
 
     transaction = client.transaction(args.gid)
     if output.is_json:
         output.json(transaction["timeline"])
     elif output.is_table:
-        output.text_lines(story.timeline(transaction, client.now))
+        output.text_lines(rendering.timeline(transaction, client.now))
     else:
-        for row in story.timeline_rows(transaction, client.now):
+        for row in rendering.timeline_rows(transaction, client.now):
             output.line(", ".join(row))
 
 
@@ -550,15 +543,15 @@ def run_intervention(args: argparse.Namespace, client: CoordinatorClient, output
     from quorumlog_cli.commands.tx import interventions
 
     what = {each.name: each for each in interventions.ALL}[args.command.removeprefix("tx ")]
-    return interventions.Intervening(args, client, output, what).run()
+    return interventions.InterventionRun(args, client, output, what).run()
 
 
 @_with_coordinator
 def run_action(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
     """Run send, rerun, release or accept, or done for workflows."""
-    from quorumlog_cli.commands.tx.actions import Acting
+    from quorumlog_cli.commands.tx.actions import WorkflowInterventionRun
 
-    return Acting(args, client, output).run()
+    return WorkflowInterventionRun(args, client, output).run()
 
 
 def run_done(args: argparse.Namespace) -> Exit:
@@ -566,7 +559,7 @@ def run_done(args: argparse.Namespace) -> Exit:
     positional argument is the step."""
     words = [word for word in (args.gid, args.step) if word is not None]
     args.gids = []
-    has_filters = bool(filters(args))
+    has_filters = bool(options.filters(args))
     if len(words) + has_filters != 2 or not words:
         raise UsageError("give ID and STEP, or for workflows filters and STEP, such as --attention 02/action")
     *args.gids, args.step = words
@@ -576,7 +569,7 @@ def run_done(args: argparse.Namespace) -> Exit:
 @_with_coordinator
 def run_repair(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
     """Run skip, done or redirect."""
-    from quorumlog_cli.tx import story
+    from quorumlog_cli.tx import rendering
 
     parameters = {"step": args.step, "reason": args.reason}
     if "url" in args:
@@ -587,19 +580,21 @@ def run_repair(args: argparse.Namespace, client: CoordinatorClient, output: Outp
     elif now.get("runs_in"):  # its worker has yet to carry the request out
         output.line(f"{args.gid}: being completed")
     else:
-        output.line(f"{args.gid}: {story.next_event(now, client.now) or story.shown_status(now)}")
+        output.line(f"{args.gid}: {rendering.next_event(now, client.now) or rendering.shown_status(now)}")
 
 
 def run_resume(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> Exit:
-        from quorumlog_cli.tx import story
+        from quorumlog_cli.tx import rendering
 
         if not args.yes:
             cluster = client.status()
             if not cluster["is_paused"]:
                 complain(f"quorumlog {args.command}", "the coordinator is not paused: nothing was changed")
                 return Exit.OK
-            warning = story.resume_warning(cluster, may_have_workflows=_may_have_workflows(client, cluster))
+            warning = rendering.resume_warning(
+                cluster, may_have_workflows=_may_have_workflows(client, cluster)
+            )
             if not confirms(warning):
                 return not_confirmed(args)
         cluster = client.resume()
@@ -608,7 +603,7 @@ def run_resume(args: argparse.Namespace) -> Exit:
         )
         if args.yes and _may_have_workflows(client, cluster):
             output.flush()
-            complain(f"quorumlog {args.command}", " ".join(story.AFTER_RESTORE))
+            complain(f"quorumlog {args.command}", " ".join(rendering.AFTER_RESTORE))
         return Exit.OK
 
     check_confirmation(args)
@@ -617,7 +612,7 @@ def run_resume(args: argparse.Namespace) -> Exit:
 
 def _may_have_workflows(client: CoordinatorClient, cluster: Json) -> bool:
     """Return False only if it is certain that no workflow is unfinished. `cluster` is /v1/status."""
-    from quorumlog_cli.tx.client import AskError
+    from quorumlog_cli.tx.client import RequestError
 
     if not cluster["unfinished"]:
         return False
@@ -625,7 +620,7 @@ def _may_have_workflows(client: CoordinatorClient, cluster: Json) -> bool:
         return True
     try:
         return bool(client.transactions([("type", "workflow"), ("limit", "1")])["transactions"])
-    except AskError:
+    except RequestError:
         return True
 
 
@@ -648,7 +643,7 @@ def run_export(args: argparse.Namespace) -> Exit:
             raise UsageError(str(error)) from None
 
     def write_json(client: CoordinatorClient, output: Output) -> None:
-        for transaction in client.export(filters(args)):
+        for transaction in client.export(options.filters(args)):
             output.json(transaction)
 
     return _run(args, write_test if args.as_test else write_json)
@@ -724,11 +719,14 @@ def run_top(args: argparse.Namespace, client: CoordinatorClient, output: Output)
 
 def _run(args: argparse.Namespace, action: Action) -> Exit:
     """Run `action` with a client, and explain a failure in one line."""
-    from quorumlog_cli.tx.client import AskError, CoordinatorClient
+    from quorumlog_cli.tx.client import CoordinatorClient, RequestError
 
     command = f"quorumlog {args.command}"
     client = CoordinatorClient(
-        coordinator_urls(args), token=token(args), timeout_s=args.timeout, tls_files=tls_files(args)
+        options.coordinator_urls(args),
+        token=options.token(args),
+        timeout_s=args.timeout,
+        tls_files=tls_files(args),
     )
     output = Output(args.output or "table", is_hex=False)
     try:
@@ -737,7 +735,7 @@ def _run(args: argparse.Namespace, action: Action) -> Exit:
         if client.ack_warning:
             complain(command, client.ack_warning)
         return status
-    except AskError as error:
+    except RequestError as error:
         output.flush_quietly()
         complain(command, str(error))
         return error.exit_status

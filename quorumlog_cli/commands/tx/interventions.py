@@ -15,13 +15,13 @@ from typing import Final
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import FINAL_STATUSES, filters
-from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed, tell
+from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed, print_warning
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import columns, short
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.progress import Progress
-from quorumlog_cli.tx import story
-from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
+from quorumlog_cli.tx import rendering
+from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
 
 CONCURRENT_REQUESTS: Final = 8
 """Sent one by one, thousands of requests would take minutes. More at once would delay the participants' own
@@ -56,17 +56,17 @@ class Intervention:
 
 _UNFINISHED: Final = ("prepared", "submitted", "aborting")
 RETRY: Final = Intervention(
-    "retry", _UNFINISHED, story.retry_effect, story.retry_warning, "retried", asks=False
+    "retry", _UNFINISHED, rendering.retry_effect, rendering.retry_warning, "retried", asks=False
 )
 ROLLBACK: Final = Intervention(
-    "rollback", _UNFINISHED[:2], story.rollback_effect, story.rollback_warning, "being rolled back"
+    "rollback", _UNFINISHED[:2], rendering.rollback_effect, rendering.rollback_warning, "being rolled back"
 )
-STOP: Final = Intervention("stop", _UNFINISHED, story.stop_effect, story.stop_warning, "stopped")
+STOP: Final = Intervention("stop", _UNFINISHED, rendering.stop_effect, rendering.stop_warning, "stopped")
 ALL: Final = (RETRY, ROLLBACK, STOP)
 
 
-class Intervening:
-    """One run of a command."""
+class InterventionRun:
+    """One invocation of retry, rollback or stop."""
 
     def __init__(
         self, args: argparse.Namespace, client: CoordinatorClient, output: Output, what: Intervention
@@ -75,29 +75,29 @@ class Intervening:
         self._command = f"quorumlog {args.command}"
         self._client = client
         self._output = output
-        self._what = what
+        self._intervention = what
 
     def run(self) -> Exit:
-        """Raises AskError, UsageError."""
+        """Select the transactions, confirm, and act. Raises RequestError, UsageError."""
         args, gids, query = self._args, list(dict.fromkeys(self._args.gids)), filters(self._args)
         if not query:
             raise UsageError("name transactions, or select them, e.g. with --attention or --stuck 5m")
         if gids and len(query) > len(args.gids):
             raise UsageError("give ids or filters, not both")
-        is_agreed = args.yes or bool(gids and not self._what.asks)
-        if gids and is_agreed and not args.dry_run and not can_ask():
+        is_confirmed = args.yes or bool(gids and not self._intervention.asks)
+        if gids and is_confirmed and not args.dry_run and not can_ask():
             return self._act_on_named(gids)
         found = self._named(gids) if gids else self._search(dict(query))
-        concerned = [transaction for transaction in found if not self._left_alone(transaction)]
-        if not concerned:
-            return self._complain_of_none(found)
-        if args.dry_run or not (is_agreed or can_ask()):
-            return self._only_say(found, concerned)
-        if is_agreed:
-            tell(self._announcement(found))
+        affected = [transaction for transaction in found if not self._skip_reason(transaction)]
+        if not affected:
+            return self._report_nothing_to_do(found)
+        if args.dry_run or not (is_confirmed or can_ask()):
+            return self._preview(found, affected)
+        if is_confirmed:
+            print_warning(self._announcement(found))
         elif not confirms(self._announcement(found)):
             return not_confirmed(args)
-        return self._act_on_named(gids) if gids else self._act_on_all([each["gid"] for each in concerned])
+        return self._act_on_named(gids) if gids else self._act_on_all([each["gid"] for each in affected])
 
     # --- before ---------------------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class Intervening:
             return []
         found: dict[str, Json] = {}
         with Progress() as progress:
-            for status in self._what.statuses if wanted is None else [wanted]:
+            for status in self._intervention.statuses if wanted is None else [wanted]:
                 cursor, is_last = "", False
                 while not is_last:
                     page = {**query, "status": status, "limit": str(_PAGE), "cursor": cursor}
@@ -116,7 +116,7 @@ class Intervening:
                     found.update((each["gid"], _summary(each)) for each in answer["transactions"])
                     cursor = answer["next_cursor"]
                     is_last = not cursor
-                    progress.tell(f"{len(found)} found")
+                    progress.update(f"{len(found)} found")
         return [*found.values()]
 
     def _named(self, gids: Sequence[str]) -> list[Json]:
@@ -127,44 +127,44 @@ class Intervening:
             found.update((each["gid"], _summary(each)) for each in answer["transactions"])
         return [*found.values()]
 
-    def _left_alone(self, transaction: Json) -> str:
-        """Say why nothing would happen to a transaction; "" if something would."""
+    def _skip_reason(self, transaction: Json) -> str | None:
+        """Describe why nothing would happen to a transaction; None if something would."""
         status = transaction["status"]
         if not status:
             return "there is no such transaction"
-        if status not in self._what.statuses:
+        if status not in self._intervention.statuses:
             return "it is being rolled back already" if status == "aborting" else "it has ended already"
-        return printable(transaction["no_rollback"]) if self._what is ROLLBACK else ""
+        return (printable(transaction["no_rollback"]) or None) if self._intervention is ROLLBACK else None
 
     def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
-        """Say what would happen: step by step for a single transaction, in groups for several."""
+        """Describe what would happen: step by step for a single transaction, in groups for several."""
         if len(found) == 1:
-            return self._what.warning(self._client.transaction(found[0]["gid"]))
+            return self._intervention.warning(self._client.transaction(found[0]["gid"]))
         return self._in_groups(found)
 
     def _in_groups(self, found: Sequence[Json]) -> Iterator[str]:
         groups = _Groups("WHAT HAPPENS")
         for transaction in found:
-            reason = self._left_alone(transaction)
-            effect = f"{transaction['type']}: {self._what.effect(transaction)}" if not reason else ""
+            reason = self._skip_reason(transaction)
+            effect = f"{transaction['type']}: {self._intervention.effect(transaction)}" if not reason else ""
             groups.add(transaction["gid"], effect or f"nothing: {reason}")
         return groups.lines()
 
-    def _complain_of_none(self, found: Sequence[Json]) -> Exit:
-        """Say why there is nothing to do."""
+    def _report_nothing_to_do(self, found: Sequence[Json]) -> Exit:
+        """Describe why there is nothing to do."""
         if not found:
             complain(self._command, "no unfinished transaction matches")
         elif not self._args.gids:
-            tell(self._in_groups(found))
+            print_warning(self._in_groups(found))
         for transaction in found if self._args.gids else ():
-            complain(self._command, f"{short(transaction['gid'])}: {self._left_alone(transaction)}")
-        is_done = self._what is ROLLBACK and all(each["status"] == "aborting" for each in found)
+            complain(self._command, f"{short(transaction['gid'])}: {self._skip_reason(transaction)}")
+        is_done = self._intervention is ROLLBACK and all(each["status"] == "aborting" for each in found)
         return Exit.OK if is_done or not self._args.gids else Exit.REFUSED
 
-    def _only_say(self, found: Sequence[Json], concerned: Sequence[Json]) -> Exit:
+    def _preview(self, found: Sequence[Json], affected: Sequence[Json]) -> Exit:
         """Print what would happen. Without --dry-run, the missing confirmation is a usage error."""
         if self._output.is_json:
-            for transaction in concerned:
+            for transaction in affected:
                 self._output.json(transaction)
         else:
             self._output.text_lines(self._announcement(found))
@@ -178,16 +178,16 @@ class Intervening:
     # --- doing it -------------------------------------------------------------------------------------------
 
     def _request(self, gid: str) -> Json:
-        return self._client.intervene(gid, self._what.name, getattr(self._args, "reason", ""))
+        return self._client.intervene(gid, self._intervention.name, getattr(self._args, "reason", ""))
 
     def _describe(self, now: Json) -> str:
-        """Say what has become of a transaction."""
-        if self._what is RETRY:
-            return story.next_event(now, self._client.now) or self._what.result
-        return story.describe_state(now)
+        """Describe what has become of a transaction."""
+        if self._intervention is RETRY:
+            return rendering.next_event(now, self._client.now) or self._intervention.result
+        return rendering.describe_state(now)
 
     @staticmethod
-    def _without_id(error: AskError, gid: str) -> str:
+    def _without_id(error: RequestError, gid: str) -> str:
         """Return an error in a form that is the same for all transactions."""
         return str(error).replace(f"transaction {short(gid)}", "it").replace(f"workflow {short(gid)} ", "it ")
 
@@ -195,7 +195,7 @@ class Intervening:
         """Print a line for each transaction."""
         status = Exit.OK
         for gid, now in concurrently(self._request, gids):
-            if isinstance(now, AskError):
+            if isinstance(now, RequestError):
                 complain(self._command, str(now))  # the others may succeed
                 status = max(status, now.exit_status)
             elif self._output.is_json:
@@ -207,45 +207,45 @@ class Intervening:
     def _act_on_all(self, gids: Sequence[str]) -> Exit:
         """Act on the transactions that a filter selected, and print how many had each result."""
         groups = _Groups("RESULT")
-        status, done, unavailable, why_early = Exit.OK, 0, 0, ""
+        status, done, unavailable, stop_reason = Exit.OK, 0, 0, ""
         try:
             with Progress() as progress, closing(concurrently(self._request, gids)) as attempts:
                 for gid, now in attempts:
                     done += 1
-                    progress.tell(f"{done} of {len(gids)}")
-                    if isinstance(now, AskError):
+                    progress.update(f"{done} of {len(gids)}")
+                    if isinstance(now, RequestError):
                         status = max(status, now.exit_status)
                         unavailable = unavailable + 1 if now.exit_status is Exit.UNAVAILABLE else 0
                         groups.add(gid, self._without_id(now, gid))
                         now = {"gid": gid, "error": str(now)}
                     else:
                         unavailable = 0
-                        groups.add(gid, self._what.result)
+                        groups.add(gid, self._intervention.result)
                     if self._output.is_json:
                         self._output.json(now)
                     if unavailable >= UNAVAILABLE_MAX:
-                        why_early = "gave up, because no node can serve"
+                        stop_reason = "gave up, because no node can serve"
                         break
         except KeyboardInterrupt:
-            status, why_early = Exit.INTERRUPTED, "interrupted"
+            status, stop_reason = Exit.INTERRUPTED, "interrupted"
         if not self._output.is_json:
             self._output.text_lines(groups.lines())
-        if why_early and done < len(gids):
+        if stop_reason and done < len(gids):
             self._output.flush()
             rest = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"
-            complain(self._command, f"{why_early}: {rest}")
+            complain(self._command, f"{stop_reason}: {rest}")
         return status
 
 
 def concurrently(
     request: Callable[[str], Json], gids: Sequence[str]
-) -> Generator[tuple[str, Json | AskError]]:
+) -> Generator[tuple[str, Json | RequestError]]:
     """Make a request for several transactions at a time. Yield each id, in this order, with its answer."""
 
-    def attempt(gid: str) -> tuple[str, Json | AskError]:
+    def attempt(gid: str) -> tuple[str, Json | RequestError]:
         try:
             return gid, request(gid)
-        except AskError as error:
+        except RequestError as error:
             return gid, error
 
     pool = ThreadPoolExecutor(CONCURRENT_REQUESTS)

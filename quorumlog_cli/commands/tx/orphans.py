@@ -10,14 +10,14 @@ from quorumlog.databases import Source, use
 from quorumlog.databases.prepared import InDoubt, list_prepared
 from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.console.format import duration, short
-from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json, UnknownTransaction
-from quorumlog_cli.tx.story import Row, is_over, shown_status
+from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError, UnknownTransaction
+from quorumlog_cli.tx.rendering import Row, has_ended, shown_status
 
 HEADER: Final = ("PREPARED", "AGE", "DATABASE", "WHY", "LOCKS")
 
 
 def find(source: Source, client: CoordinatorClient) -> list[Json]:
-    """Return the orphans as JSON. Raises AskError.
+    """Return the orphans as JSON. Raises RequestError.
 
     A branch is registered with the coordinator before it is prepared. So the coordinator, asked after the
     database, knows every branch that is still in progress. Querying the database a second time filters out
@@ -31,7 +31,7 @@ def find(source: Source, client: CoordinatorClient) -> list[Json]:
 
 
 def _prepared(source: Source) -> list[InDoubt]:
-    """Raises AskError."""
+    """List the database's prepared transactions. Raises RequestError."""
 
     async def query() -> Any:
         found = use(source, list_prepared)
@@ -41,12 +41,12 @@ def _prepared(source: Source) -> list[InDoubt]:
         found: list[InDoubt] = asyncio.run(query())
     except Exception as error:  # every driver has its own exceptions
         text = str(error) or type(error).__name__
-        raise AskError(f"cannot query the database: {text}", Exit.REFUSED) from None
+        raise RequestError(f"cannot query the database: {text}", Exit.REFUSED) from None
     return found
 
 
-def _reason(name: str, client: CoordinatorClient) -> str:
-    """Say why nobody will end a prepared transaction; "" if the coordinator will."""
+def _reason(name: str, client: CoordinatorClient) -> str | None:
+    """Describe why nobody will end a prepared transaction; None if the coordinator will."""
     gid, _, _ = name.rpartition("-")
     if not gid:
         return "another program prepared it"
@@ -54,8 +54,8 @@ def _reason(name: str, client: CoordinatorClient) -> str:
         transaction = client.transaction(gid)
     except UnknownTransaction:
         return f"the coordinator does not know {gid}"
-    if not is_over(transaction):
-        return ""
+    if not has_ended(transaction):
+        return None
     return f"{gid} was stopped" if transaction["stopped"] else f"{gid} is over: {shown_status(transaction)}"
 
 

@@ -15,7 +15,7 @@ from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import short
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.progress import Progress
-from quorumlog_cli.tx.client import AskError, CoordinatorClient
+from quorumlog_cli.tx.client import CoordinatorClient, RequestError
 
 _COMMAND: Final = "quorumlog tx purge"
 _IDS_IN_URL: Final = 50
@@ -42,7 +42,7 @@ class _Tally:
 
 
 def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
-    """Raises AskError, UsageError."""
+    """Count, confirm and purge. Raises RequestError, UsageError."""
     query = filters(args)
     if not query:
         raise UsageError("name transactions, or select them, e.g. with --until 1h or --service shop")
@@ -66,11 +66,11 @@ def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> 
     except KeyboardInterrupt:
         complain(_COMMAND, f"interrupted after at least {done.purged}: run it again to purge the rest")
         return Exit.INTERRUPTED
-    except AskError as error:
+    except RequestError as error:
         if not done.purged:
             raise
         rest = f"purged {done.purged} before that: run it again to purge the rest"
-        raise AskError(f"{error}; {rest}", Exit.UNKNOWN) from None
+        raise RequestError(f"{error}; {rest}", Exit.UNKNOWN) from None
     return _report(args, done, output)
 
 
@@ -89,7 +89,7 @@ def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -
                 tally.examples = [*tally.examples, *page["purged"]][:_EXAMPLES]
                 tally.finished_before, cursor = page["finished_before"], page["next_cursor"]
                 is_last = not cursor
-                progress.tell(f"{tally.purged} {'found' if tally.is_dry_run else 'purged'}")
+                progress.update(f"{tally.purged} {'found' if tally.is_dry_run else 'purged'}")
 
 
 def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:

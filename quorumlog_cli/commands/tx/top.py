@@ -13,9 +13,14 @@ from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import clock, columns, parse_time
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.screen import whole_screen
-from quorumlog_cli.tx.client import AskError, CoordinatorClient, Json
-from quorumlog_cli.tx.participants import PARTICIPANTS_HEADER, participant_rows
-from quorumlog_cli.tx.story import LIST_HEADER, list_rows, shown_status
+from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
+from quorumlog_cli.tx.rendering import (
+    LIST_HEADER,
+    PARTICIPANTS_HEADER,
+    list_rows,
+    participant_rows,
+    shown_status,
+)
 
 _ROWS_MAX: Final = 10
 """Rows of each table. Those that have waited longest come first."""
@@ -27,7 +32,7 @@ _RATE_WINDOW_S: Final = 60
 
 
 def snapshot(client: CoordinatorClient) -> Json:
-    """Fetch everything that a screen shows. Raises AskError."""
+    """Fetch everything that a screen shows. Raises RequestError."""
     first = [("order", "oldest"), ("limit", str(_ROWS_MAX))]
     return {
         "status": client.status(),
@@ -38,7 +43,7 @@ def snapshot(client: CoordinatorClient) -> Json:
 
 
 def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
-    """Update the screen until Ctrl-C. Raises AskError if the first request fails."""
+    """Update the screen until Ctrl-C. Raises RequestError if the first request fails."""
     lines = list(frame(snapshot(client), client.address, client.now))
     with whole_screen(output) as show, suppress(KeyboardInterrupt):
         while True:
@@ -46,23 +51,23 @@ def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
             time.sleep(interval_s)
             try:
                 lines = list(frame(snapshot(client), client.address, client.now))
-            except AskError as error:
+            except RequestError as error:
                 lines[0] = printable(f"{error} (showing the last known state)")
 
 
-def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
+def frame(data: Json, address: str, now: datetime) -> Iterator[str]:
     """Return the lines of one screen, most important first."""
-    status = seen["status"]
+    status = data["status"]
     executors = printable(", ".join(status["executors"]) or "nobody")
     yield f"{clock(now, now)}  node {printable(status['node'])} at {address}, executors: {executors}"
     yield f"{status['unfinished']} unfinished, {status['attention']} of them in need of attention"
-    yield _rate(seen["newest"], now)
+    yield _rate(data["newest"], now)
     if obstacle := status.get("obstacle", "the coordinator is paused" if status["is_paused"] else ""):
         yield f"!! {printable(obstacle)}"
-    shown = {transaction["gid"] for transaction in seen["attention"]}
-    slow = [transaction for transaction in seen["slow"] if transaction["gid"] not in shown]
+    shown = {transaction["gid"] for transaction in data["attention"]}
+    slow = [transaction for transaction in data["slow"] if transaction["gid"] not in shown]
     for title, transactions in (
-        ("needs attention", seen["attention"]),
+        ("needs attention", data["attention"]),
         (f"unfinished after {_SLOW_S} s", slow),
     ):
         if transactions:
@@ -78,7 +83,7 @@ def frame(seen: Json, address: str, now: datetime) -> Iterator[str]:
 
 
 def _rate(newest: list[Json], now: datetime) -> str:
-    """Say how many transactions begin per second, and what has become of the last ones."""
+    """Describe how many transactions begin per second, and what has become of the last ones."""
     ages_s = [(now - parse_time(transaction["created"])).total_seconds() for transaction in newest]
     recent = [each for each, age_s in zip(newest, ages_s, strict=True) if age_s < _RATE_WINDOW_S]
     if not recent:

@@ -15,7 +15,7 @@ from typing import Final
 
 from quorumlog._protocol.answers import verdict
 from quorumlog_cli.cluster.temporary import POLL_S
-from quorumlog_cli.testing.calls import Call, Forward, Reply
+from quorumlog_cli.testing.requests import Call, Forward, Reply
 from quorumlog_cli.testing.search.cases import ENDED_TOO_SOON, GRACE_S
 from quorumlog_cli.testing.search.fault import Fault
 from quorumlog_cli.testing.search.timeline import Timeline
@@ -35,7 +35,7 @@ class CallFault(Fault):
         self._timeline = timeline
         self._end_s = time.monotonic() + limit_s
         self._is_checking = asyncio.Event()
-        self._is_over = False
+        self._has_ended = False
         self._is_followed_up = False
         self._in_flight = 0
         self._last_reply_s = 0.0
@@ -51,12 +51,12 @@ class CallFault(Fault):
                 if self._is_followed_up and not self._in_flight and now_s >= self._last_reply_s + GRACE_S:
                     break
                 await asyncio.sleep(POLL_S)
-            self.omission = ""
+            self.omission = None
         finally:
-            self._is_over = True
+            self._has_ended = True
 
     async def call(self, call: Call, forward: Forward) -> Reply:
-        if self._is_over or call.gid != self._call.gid:
+        if self._has_ended or call.gid != self._call.gid:
             return await forward()
         self._in_flight += 1
         try:
@@ -73,7 +73,7 @@ class CallFault(Fault):
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
         """Handle a later call of its branch: a retry, a check-back or a compensation."""
-        self._is_followed_up, self.omission = True, ""
+        self._is_followed_up, self.omission = True, None
         return await forward()
 
     def _error(self, what: str, status: HTTPStatus) -> Reply:
@@ -82,22 +82,24 @@ class CallFault(Fault):
 
 
 class LostReply(CallFault):
-    remark = "lost the response to a call that was not repeated within half of timeout_s"
+    remark: str | None = "lost the response to a call that was not repeated within half of timeout_s"
 
     async def _fail(self, forward: Forward) -> Reply:
         await forward()
         return self._error("the response is lost", HTTPStatus.BAD_GATEWAY)
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
-        self.remark = ""
+        self.remark = None
         return await super()._follow_up(call, forward)
 
 
 class LostAction(CallFault):
-    remark = "held an action that was never compensated: let its caller give up sooner, or raise hold_s"
+    remark: str | None = (
+        "held an action that was never compensated: let its caller give up sooner, or raise hold_s"
+    )
 
     def __init__(self, call: Call, timeline: Timeline, limit_s: float, hold_s: float) -> None:
-        """`hold_s`: how long retries are lost too, so that the caller gives up."""
+        """Lose the call, and its retries for `hold_s`, so that the caller gives up."""
         super().__init__(call, timeline, limit_s)
         self._retries_pass_s = time.monotonic() + hold_s
 
@@ -108,7 +110,7 @@ class LostAction(CallFault):
         if call.op == self._call.op and time.monotonic() < self._retries_pass_s:
             return self._error("its retry is lost", HTTPStatus.GATEWAY_TIMEOUT)
         if call.compensates(self._call):
-            self.remark = ""
+            self.remark = None
         return await super()._follow_up(call, forward)
 
 
@@ -123,7 +125,7 @@ class LateAction(LostAction):
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
         reply = await super()._follow_up(call, forward)
-        if self._held is not None and call.compensates(self._call) and not self._is_over:
+        if self._held is not None and call.compensates(self._call) and not self._has_ended:
             deliver, self._held = self._held, None
             self._timeline.note(f"the held {self._call} arrives")
             await deliver()
@@ -149,7 +151,7 @@ class SlowCall(CallFault):
         *_, reply = await asyncio.gather(*(attempt() for attempt in attempts))
         # A service may turn away a duplicate while it is busy with the first. Then another retry follows.
         if verdict(reply.status, reply.body.decode(errors="replace")) in ("SUCCESS", "FAILURE"):
-            self._is_followed_up, self.omission = True, ""
+            self._is_followed_up, self.omission = True, None
             self.delay_s = time.monotonic() - self._held_at_s
         return reply
 
@@ -168,7 +170,9 @@ class CallsInOrder(CallFault):
         self._queue = asyncio.Lock()
 
     async def call(self, call: Call, forward: Forward) -> Reply:
-        return await (forward() if self._is_over else super().call(call, partial(self._wait, call, forward)))
+        return await (
+            forward() if self._has_ended else super().call(call, partial(self._wait, call, forward))
+        )
 
     async def _fail(self, forward: Forward) -> Reply:
         return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
@@ -179,6 +183,6 @@ class CallsInOrder(CallFault):
         async with self._queue:
             self._is_queue_open.set()
             await asyncio.sleep(self._due_s - time.monotonic())
-            if self._is_over:  # the service may belong to the next run by now
+            if self._has_ended:  # the service may belong to the next run by now
                 return self._error(f"the {call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
             return await forward()

@@ -8,8 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 from urllib.parse import quote, unquote_to_bytes
 
-from quorumlog_cli.testing.calls import CALL, Call
-from quorumlog_cli.testing.requests import OPERATIONS, OTHER, Request
+from quorumlog_cli.testing.requests import CALL, OPERATIONS, OTHER, Call, Request
 from quorumlog_cli.testing.search.transactions import Step
 
 Kind: TypeAlias = Literal[
@@ -113,7 +112,7 @@ class Case(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Case:
-        """Raises ValueError."""
+        """Parse the text that `str` returns. Raises ValueError."""
         match = re.fullmatch(r"(\w+):(?:(.+):)?([1-9][0-9]{0,8}):([^:]+)", text)
         if match and match[1] in (*OPERATIONS, OTHER, CALL):
             place = match[1], unquote_to_bytes(match[2] or ""), int(match[3])
@@ -162,8 +161,8 @@ def cases_at(
     timeout_s: float,
     kinds: Collection[Kind] = DEFAULT_KINDS,
     zones: Sequence[str] = (),
-) -> Iterator[tuple[Case, str]]:
-    """Yield each fault at each event, with the reason why it must be left out, or else with "".
+) -> Iterator[tuple[Case, str | None]]:
+    """Yield each fault at each event, with the reason why it must be left out, or else with None.
 
     `again` are the events of another run. A case names only a key that both have, and so no random one.
     """
@@ -173,7 +172,7 @@ def cases_at(
         if kind == "expired lease":
             suited.sort(key=lambda event: event.numbers.get(ATTACHED, math.inf))
         for event in suited:
-            operation, reason = event.request.operation, ""
+            operation, reason = event.request.operation, None
             key = next((key for key in event.numbers if key and (operation, key) in recurring), b"")
             if kind == "isolated leader" and size < 3:
                 reason = "an election needs three nodes"
@@ -202,7 +201,7 @@ def _sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
     return sides
 
 
-def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str:
+def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str | None:
     action, step = event.request, event.step
     assert isinstance(action, Call)
     if action.trans_type == "xa":
@@ -213,21 +212,21 @@ def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str:
         return "the step has a check-back"
     calls = (each.request for each in events if isinstance(each.request, Call))
     if step.can_give_up or (kind == "late action" and any(call.compensates(action) for call in calls)):
-        return ""
+        return None
     return "a saga without timeout_to_fail_s or retry_limit never gives up"
 
 
-def _why_not_repeated(event: Event) -> str:
+def _why_not_repeated(event: Event) -> str | None:
     call = event.request
     assert isinstance(call, Call)
     if call.op == "try" or (call.trans_type, call.op) == ("xa", "action"):
         return "an initiator does not repeat its call"
-    return "the step has a check-back" if call.op == "action" and event.step.has_check_back else ""
+    return "the step has a check-back" if call.op == "action" and event.step.has_check_back else None
 
 
-def _why_not_late(lease_ttl_s: int | None, timeout_s: float) -> str:
+def _why_not_late(lease_ttl_s: int | None, timeout_s: float) -> str | None:
     if lease_ttl_s is None:
         return LEASES_HIDDEN
     if not lease_ttl_s:
         return "there was no lease to expire"
-    return TTL_TOO_LONG if lease_ttl_s > timeout_s / 2 else ""
+    return TTL_TOO_LONG if lease_ttl_s > timeout_s / 2 else None

@@ -14,9 +14,8 @@ from collections import Counter
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
-from quorumlog_cli.testing.calls import Call
 from quorumlog_cli.testing.connections import Sent
-from quorumlog_cli.testing.requests import Request
+from quorumlog_cli.testing.requests import Call, Request
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search.cases import ATTACHED, Event, Source, is_searched, keys_of
 
@@ -84,7 +83,7 @@ class Events:
         return None if watch in self._hidden_watches else self._count(watch.request, "watch event")
 
     def at_transaction(self, gid: str) -> None:
-        """Note that a request or a call names a transaction."""
+        """Record that a request or a call names a transaction."""
         if not self.pauses:
             self._searched_gids.add(gid)
 

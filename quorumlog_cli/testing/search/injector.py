@@ -13,10 +13,9 @@ from weakref import WeakKeyDictionary
 from kvstore.client import Client, ClientError, LeaseStatus
 from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.testing import control, verdict
-from quorumlog_cli.testing.calls import Call, Forward, Reply, json_fields
 from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor
-from quorumlog_cli.testing.requests import OTHER, Request
+from quorumlog_cli.testing.requests import OTHER, Call, Forward, Reply, Request, json_fields
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search.call_faults import CallsInOrder, LateAction, LostAction, LostReply, SlowCall
 from quorumlog_cli.testing.search.cases import GRACE_S, NO_COMPACTION, Case, Event, is_searched
@@ -45,7 +44,8 @@ class Injector(Interceptor):
         options: Options,
         stalls_s: Sequence[float],
     ) -> None:
-        """`store` bypasses the client links. `stalls_s`: stalls of the test's event loop to reproduce."""
+        """Prepare one run. `store` bypasses the client links. `stalls_s` are event loop stalls to
+        reproduce."""
         self.cluster = cluster
         self._store = store
         self._case = case
@@ -60,7 +60,7 @@ class Injector(Interceptor):
         self.plain_requests = 0
         """How many requests to services got no case because they belong to no transaction."""
         self.injected_at: Event | None = None
-        self.omission = ""
+        self.omission: str | None = None
         """Why the fault could not be injected."""
         self.fault: Fault | None = None
         self.has_lasting_effects = False

@@ -65,7 +65,7 @@ class LateRequest(Fault):
         self._leases = [lease.id for lease in leases]
         self._expiring = self._leases[0]
         self._renewals: list[Exchange] = []
-        self._gone: set[int] = set()
+        self._expired: set[int] = set()
         self._is_held = True
         exchange.hold()
 
@@ -110,10 +110,10 @@ class LateRequest(Fault):
 
     async def _exists(self, lease_id: int) -> bool:
         with suppress(ClientError):
-            if await self._store.lease_status(lease_id) is None and lease_id not in self._gone:
-                self._gone.add(lease_id)
+            if await self._store.lease_status(lease_id) is None and lease_id not in self._expired:
+                self._expired.add(lease_id)
                 self._timeline.note(f"the lease {lease_id:x}, whose renewals were held, is gone")
-        return lease_id not in self._gone
+        return lease_id not in self._expired
 
     async def _deliver(self) -> None:
         if self._is_held:
@@ -127,7 +127,7 @@ class LateRequest(Fault):
 
 
 class ExpiredLease(LateRequest):
-    """Its request is a renewal."""
+    """Holds the renewal of one lease until that lease has expired."""
 
     def __init__(
         self,
@@ -137,7 +137,7 @@ class ExpiredLease(LateRequest):
         timeline: Timeline,
         renewed_s: Mapping[int, float],
     ) -> None:
-        """`renewed_s` follows when the store last answered a grant or a renewal of each lease."""
+        """Hold a renewal. `renewed_s` has the time of the latest grant or renewal of each lease."""
         super().__init__(store, exchange, [lease], timeline)
         self._ttl_s = lease.ttl_s
         self._renewed_s = renewed_s
@@ -147,12 +147,12 @@ class ExpiredLease(LateRequest):
         try:
             await super().run()
         finally:
-            if self._is_revoked or not self._gone:
+            if self._is_revoked or not self._expired:
                 self.remark = "let no lease expire, since it was revoked or the test ended first"
 
     async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request
-        if request.operation == "lease_revoke" and self._expiring in request.leases and not self._gone:
+        if request.operation == "lease_revoke" and self._expiring in request.leases and not self._expired:
             self._is_revoked = True
         await super().before_request(exchange)
 

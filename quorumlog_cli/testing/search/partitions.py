@@ -14,7 +14,8 @@ from quorumlog_cli.testing.search.timeline import Timeline
 
 
 class NetworkFault(Fault):
-    """Cutting and healing block the event loop for a moment. In a thread, they could outlast the test."""
+    """A fault that cuts links. Cutting and healing briefly block the loop: a thread could outlast the
+    test."""
 
     def __init__(self, cluster: LocalCluster, timeline: Timeline) -> None:
         self._cluster = cluster
@@ -39,7 +40,7 @@ class NetworkFault(Fault):
 
 
 class IsolatedLeader(NetworkFault):
-    """Lasts until `GRACE_S` after the election."""
+    """Isolates the leader until `GRACE_S` after the election."""
 
     async def _cut_and_wait(self) -> None:
         members = self._cluster._members()
@@ -53,12 +54,11 @@ class IsolatedLeader(NetworkFault):
 
 
 class Partition(NetworkFault):
-    """Lasts until the test begins its checks, or for `limit_s`."""
+    """Cuts off the nodes named in `side` until the test begins its checks, or for `limit_s`."""
 
     def __init__(
         self, cluster: LocalCluster, timeline: Timeline, side: Sequence[str], limit_s: float
     ) -> None:
-        """`side`: the names of the nodes to cut off."""
         super().__init__(cluster, timeline)
         self._side = side
         self._limit_s = limit_s

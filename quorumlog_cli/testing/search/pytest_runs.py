@@ -13,7 +13,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
@@ -22,12 +22,11 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from kvstore.checking.describe import shown
-from kvstore.client import LockTimeout
+from kvstore.client import Client, LockTimeout
+from quorumlog_cli.cluster.node import ClusterError
 from quorumlog_cli.testing.cluster import LocalCluster
 from quorumlog_cli.testing.search.cases import Case
 from quorumlog_cli.testing.search.injector import Injector
-from quorumlog_cli.testing.search.nodes import SharedNodes
-from quorumlog_cli.testing.search.pytest_timer import restarted_timer
 from quorumlog_cli.testing.search.search import Options, Run, Search
 from quorumlog_cli.testing.warnings import FaultNotInjected
 
@@ -58,6 +57,38 @@ _NOT_REPEATABLE: Final = (
 )
 
 
+class SharedCluster:
+    store: Client
+    """For the search itself, on the cluster's event loop. It bypasses the client links."""
+
+    def __init__(self, user: str, password: str) -> None:
+        self._user, self._password = user, password
+        self._cluster: LocalCluster | None = None
+        self._stack = ExitStack()
+
+    def take(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
+        """Return a cluster with an empty store and no faults. Call `start` if a new one is needed.
+
+        Its first node leads, so that a case meets the same leader whenever it is run.
+        """
+        if self._cluster is not None:
+            try:
+                self._cluster._reset()
+            except ClusterError:
+                self.close()
+        if self._cluster is None:
+            self._cluster = cluster = self._stack.enter_context(start())
+            endpoints = [node.direct.endpoint for node in cluster.nodes]
+            store = Client(endpoints, user=self._user, password=self._password)
+            self.store = cluster._run(cluster._resources.enter_async_context(store))
+        self._cluster.move_leader(self._cluster.nodes[0])
+        return self._cluster
+
+    def close(self) -> None:
+        self._cluster = None
+        self._stack.close()
+
+
 @dataclass
 class _Progress:
     """What is known of the run in progress."""
@@ -74,18 +105,19 @@ class PytestRuns:
     """The runs of one test. The plugin calls `cluster`, `calling` and `note` during each."""
 
     def __init__(self, item: pytest.Item, options: Options, timer: Any) -> None:
-        """`timer`: the settings of pytest-timeout, if that limits the test with its fixtures."""
+        """Prepare the runs. `timer` has pytest-timeout's settings, if that limits the test with its
+        fixtures."""
         self._timer = timer
         self._item = item
         self._options = options
-        self._nodes = SharedNodes(options.user, options.password)
+        self._nodes = SharedCluster(options.user, options.password)
         self._is_first = True
-        self._now = _Progress()
+        self._current = _Progress()
 
     @property
     def has_time_limit(self) -> bool:
         """Whether `timeout_s` applies to the run in progress."""
-        return not self._is_first or self._now.case is not None
+        return not self._is_first or self._current.case is not None
 
     def search(self, only: Case | None, nextitem: pytest.Item | None) -> Reports:
         """Make all runs, and return the reports that stand for them."""
@@ -113,15 +145,15 @@ class PytestRuns:
 
     def cluster(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
         """Return the cluster for this run."""
-        cluster, now = self._nodes.take(start), self._now
-        now.injector = Injector(cluster, self._nodes.store, now.case, self._options, now.stalls_s)
-        cluster._interceptor = now.injector
+        cluster, current = self._nodes.take(start), self._current
+        current.injector = Injector(cluster, self._nodes.store, current.case, self._options, current.stalls_s)
+        cluster._interceptor = current.injector
         return cluster
 
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Surrounds the test function."""
-        injector = self._now.injector
+        injector = self._current.injector
         if injector is None:
             pytest.fail(
                 "quorumlog_everywhere needs the plugin's own fixture quorumlog_cluster", pytrace=False
@@ -135,18 +167,18 @@ class PytestRuns:
 
     def note(self, call: pytest.CallInfo[None]) -> None:
         """Take the outcome of the setup, the call or the teardown."""
-        if self._now.error is None and call.excinfo is not None:
+        if self._current.error is None and call.excinfo is not None:
             self._fail(call.excinfo.value)
 
     def _fail(self, error: BaseException) -> None:
-        now = self._now
-        now.error = error
-        if now.injector is not None and now.injector.injected_at is not None:
-            now.timeline = now.injector.cluster._run(now.injector.timeline())
+        current = self._current
+        current.error = error
+        if current.injector is not None and current.injector.injected_at is not None:
+            current.timeline = current.injector.cluster._run(current.injector.timeline())
 
     def _run(self, case: Case | None, stalls_s: Sequence[float]) -> Run[Reports]:
         item = self._item
-        self._now = now = _Progress(case, stalls_s)
+        self._current = current = _Progress(case, stalls_s)
         item._report_sections.clear()
         if not self._is_first and isinstance(item.parent, pytest.Class):  # a method gets a new instance
             vars(item).pop("_instance", None)  # older versions of pytest keep it only in the bound method
@@ -157,12 +189,12 @@ class PytestRuns:
             reports = runtestprotocol(item, log=False, nextitem=cast(pytest.Item, item.parent))
         self._is_first = False
         for report in reports:  # a plugin for soft assertions fails a test without an exception
-            if now.error is None and report.failed and not report.longreprtext.startswith("[XPASS"):
+            if current.error is None and report.failed and not report.longreprtext.startswith("[XPASS"):
                 self._fail(AssertionError(report.longreprtext))
-        injector = now.injector
+        injector = current.injector
         if injector is None:
-            return Run(reports, case, (), None, now.error, 0)
-        if injector.has_lasting_effects or now.has_timed_out or not self._options.share_nodes:
+            return Run(reports, case, (), None, current.error, 0)
+        if injector.has_lasting_effects or current.has_timed_out or not self._options.share_nodes:
             self._nodes.close()
         proxies = set(injector.cluster._participant_links.proxies.values())
         return Run(
@@ -170,14 +202,14 @@ class PytestRuns:
             case,
             injector.events.noted,
             injector.injected_at,
-            now.error,
+            current.error,
             size=len(injector.cluster.nodes),
-            has_timed_out=now.has_timed_out,
-            timeline=now.timeline,
+            has_timed_out=current.has_timed_out,
+            timeline=current.timeline,
             hidden=injector.events.hidden,
             stalls_s=injector.stalls_s,
             omission=injector.fault.omission if injector.fault else injector.omission,
-            remark=injector.fault.remark if injector.fault else "",
+            remark=injector.fault.remark if injector.fault else None,
             delay_s=injector.fault.delay_s if injector.fault else 0,
             zones=injector.cluster._zones or (),
             has_transactions=injector.transactions.has_any or bool(proxies),
@@ -191,17 +223,17 @@ class PytestRuns:
         if threading.current_thread() is not threading.main_thread():
             yield
             return
-        is_over, limit_s = threading.Event(), self._options.timeout_s
+        has_ended, limit_s = threading.Event(), self._options.timeout_s
 
         def interrupt(*_: object) -> None:
             __tracebackhide__ = True
-            if not is_over.is_set():
-                self._now.has_timed_out = True
+            if not has_ended.is_set():
+                self._current.has_timed_out = True
                 pytest.fail(f"the test did not end within timeout_s={limit_s:g}")
 
         def watch(main: int) -> None:
             wait_s = min(limit_s, threading.TIMEOUT_MAX)
-            while not is_over.wait(wait_s):
+            while not has_ended.wait(wait_s):
                 signal.pthread_kill(main, _INTERRUPT)
                 wait_s = INTERRUPT_INTERVAL_S
 
@@ -211,7 +243,7 @@ class PytestRuns:
         try:
             yield
         finally:
-            is_over.set()
+            has_ended.set()
             watcher.join()
             signal.signal(_INTERRUPT, previous)
 
@@ -263,10 +295,10 @@ class PytestRuns:
         return pytest.TestReport.from_item_and_call(self._item, call)
 
 
-def _hint(run: Run[Reports]) -> str:
+def _hint(run: Run[Reports]) -> str | None:
     if run.has_timed_out or isinstance(run.error, _TIMEOUTS):
         return _TIMEOUT_HINT
-    return "" if _is_assertion(run) else _HINT
+    return None if _is_assertion(run) else _HINT
 
 
 def _is_assertion(run: Run[Reports]) -> bool:
@@ -276,3 +308,24 @@ def _is_assertion(run: Run[Reports]) -> bool:
 def _error_text(run: Run[Reports]) -> str:
     name = "" if _is_assertion(run) else f"{type(run.error).__name__}: "
     return shown(name + str(run.error).partition("\n")[0])
+
+
+@contextmanager
+def restarted_timer(item: pytest.Item, settings: Any, extra_s: float = 0) -> Iterator[None]:
+    """Restart pytest-timeout's timer, so that its limit applies to each run and not to the whole search.
+
+    The block gets the test's limit, and `extra_s` more. `settings` are pytest-timeout's, or None.
+    """
+    if settings is None:
+        yield
+        return
+    hooks = item.config.hook
+    hooks.pytest_timeout_cancel_timer(item=item)
+    if settings.timeout + extra_s < threading.TIMEOUT_MAX:
+        hooks.pytest_timeout_set_timer(
+            item=item, settings=settings._replace(timeout=settings.timeout + extra_s)
+        )
+    try:
+        yield
+    finally:
+        hooks.pytest_timeout_cancel_timer(item=item)

@@ -9,8 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.checking.describe import shown
-from quorumlog_cli.testing.calls import CALL
-from quorumlog_cli.testing.requests import listed
+from quorumlog_cli.testing.requests import CALL, listed
 from quorumlog_cli.testing.search.cases import (
     CALL_KINDS,
     DEFAULT_KINDS,
@@ -116,9 +115,9 @@ class Run(Generic[Report]):
     hidden: Sequence[Hidden] = ()
     stalls_s: Sequence[float] = ()
     """For each `with without_faults()` on an event loop: how long it waited for the fault."""
-    omission: str = ""
+    omission: str | None = None
     """Why the fault could not be injected, or could not take effect."""
-    remark: str = ""
+    remark: str | None = None
     """Why the fault has had less effect than its name suggests."""
     delay_s: float = 0.0
     """Of a slow call: how much later its caller got a result. 0 if it got none."""
@@ -133,7 +132,8 @@ class Run(Generic[Report]):
 
 class Search(Generic[Report]):
     def __init__(self, options: Options, run: Callable[[Case | None, Sequence[float]], Run[Report]]) -> None:
-        """`run` takes a case, and the stalls of the test's event loop that it is to reproduce."""
+        """Prepare a search. `run` executes a case, and reproduces the given stalls of the test's event
+        loop."""
         self._options = options
         self._run = run
         self._began_s = time.monotonic()
@@ -220,8 +220,9 @@ class Search(Generic[Report]):
                 f"requests to services left out because they belong to no transaction: {first.plain_requests}"
             )
 
-    def _try(self, case: Case) -> str:
-        """Run a case. If it fails, check that its fault is the cause. Return why it does not count, or ""."""
+    def _try(self, case: Case) -> str | None:
+        """Run a case. If it fails, check that its fault is the cause. Return why it does not count, or
+        None."""
         run = self._run(case, ())
         if case.kind == "slow call" and run.injected_at and (reason := self._slow_call_omission(case, run)):
             return reason
@@ -240,18 +241,19 @@ class Search(Generic[Report]):
             else:
                 self.failures.append(run)
         self._count(run)
-        return ""
+        return None
 
-    def _slow_call_omission(self, case: Case, run: Run[Report]) -> str:
-        """Return why a slow call does not count, or "". It takes a backoff, for which no test has to wait."""
+    def _slow_call_omission(self, case: Case, run: Run[Report]) -> str | None:
+        """Return why a slow call does not count, or None. It takes a backoff, for which no test has to
+        wait."""
         if not run.delay_s:
             return _NOT_REPEATED
         if run.error is None or self.allows(run):
-            return ""
+            return None
         control = self._run(case._replace(delay_s=run.delay_s), ())
         if control.error is not None:
             return _SHORT_WAITS
-        return "" if control.injected_at else _NOT_REACHED
+        return None if control.injected_at else _NOT_REACHED
 
     def _fails_without_fault(self, stalls_s: Sequence[float]) -> bool:
         return self._run(None, [STALL_FACTOR * each for each in stalls_s]).error is not None
@@ -286,8 +288,8 @@ class Search(Generic[Report]):
             lines.append(f"requests left out because of without_faults(): {hidden}")
         return lines
 
-    def shortfall(self) -> str:
-        """Return why a search without a failure proves less than it seems to; "" if it does not."""
+    def shortfall(self) -> str | None:
+        """Return why a search without a failure proves less than it seems to; None if it does not."""
         for reason, remedy in _REMEDIES.items():
             if cases := self._left_out.get(reason):
                 return f"the search left out {_cases(len(cases))}: {remedy}"
@@ -308,10 +310,10 @@ class Search(Generic[Report]):
                 f"without_faults() hid writes from the search: {listed(list(writes))}. Wait for the "
                 "application before the block, and make the test's own writes with quorumlog_cluster.client()"
             )
-        return ""
+        return None
 
 
-def _in_turns(cases: Iterable[tuple[Case, str]]) -> list[tuple[int, Case, str]]:
+def _in_turns(cases: Iterable[tuple[Case, str | None]]) -> list[tuple[int, Case, str | None]]:
     """Return the first case of each kind, then the second, and so on, each after the number of its turn.
 
     A case with a reason to be left out takes no turn. The faults at calls count as kinds of their own, and

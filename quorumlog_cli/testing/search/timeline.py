@@ -14,10 +14,9 @@ from weakref import WeakKeyDictionary
 
 from kvstore.checking.describe import data_text, shown
 from kvstore.key_ranges import RESERVED_PREFIX
-from quorumlog_cli.testing.calls import Call, Forward, Reply
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.exchanges import Conversation, Exchange
-from quorumlog_cli.testing.requests import listed
+from quorumlog_cli.testing.requests import Call, Forward, Reply, listed
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.verdict import Changes
 
@@ -49,7 +48,7 @@ class Line:
 
 class Timeline:
     def __init__(self, nodes: Mapping[int, str]) -> None:
-        """`nodes`: their names by port."""
+        """Begin a timeline. `nodes` maps ports to node names."""
         self._nodes = nodes
         self._lines: list[Line] = []
         self._began_s = 0.0
@@ -66,7 +65,7 @@ class Timeline:
     def response(self, exchange: Exchange, response: Response) -> None:
         """Add the response to a request of the timeline, or one that tells of a watch or of a lost lease."""
         line = self._unanswered.pop(exchange.sent, None)
-        if line is None and not _is_news(response):
+        if line is None and not _is_notable(response):
             return
         if line is not None and line is self._lines[-1]:
             line.is_write = bool(response.written_keys) or exchange.request.operation == "lease_revoke"
@@ -145,7 +144,7 @@ class Timeline:
         return line
 
 
-def _is_news(response: Response) -> bool:
+def _is_notable(response: Response) -> bool:
     match response.request.operation:
         case "watch":
             return response.message is None or response.has_events or response.message.canceled

@@ -1,4 +1,4 @@
-"""What the requests to the coordinator say about a run's transactions: their services, and their steps."""
+"""Extracts the services and steps of a run's transactions from the requests to the coordinator."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from quorumlog_cli.testing.calls import Call
+from quorumlog_cli.testing.requests import Call
 
 _URL_FIELDS: Final = ("confirm", "cancel", "url")
 """Of a request that registers a branch."""

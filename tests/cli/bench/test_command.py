@@ -15,11 +15,10 @@ from xml.etree import ElementTree
 import pytest
 
 from quorumlog_cli.bench import chart, report, run
-from quorumlog_cli.bench.comparison import Change, compare
 from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.plan import Settings, Step, Topology
-from quorumlog_cli.bench.results import Result, Row
+from quorumlog_cli.bench.results import Change, Result, Row, compare
 from quorumlog_cli.commands import cluster
 from quorumlog_cli.main import main
 from quorumlog_server.compiled import local_remedy

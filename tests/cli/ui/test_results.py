@@ -11,7 +11,7 @@ import pytest
 from kvstore.checking.linearizability import check_linearizable
 from kvstore.client import Client
 from quorumlog_cli.cluster import record
-from quorumlog_cli.cluster.settings import Settings
+from quorumlog_cli.cluster.record import Settings
 from quorumlog_cli.ui import load, server
 from tests.cli.ui.running import View, open_view, reload, running_view, text_of
 from tests.support import ROOT

@@ -11,7 +11,7 @@ import pytest
 from kvstore.client import Client
 from quorumlog_cli.cluster import record
 from quorumlog_cli.cluster.node import ClusterError
-from quorumlog_cli.cluster.settings import Settings
+from quorumlog_cli.cluster.record import Settings
 from quorumlog_cli.ui import saga
 from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.scenario import Scenario
@@ -152,7 +152,7 @@ async def test_a_scenario_that_waits_can_be_closed(browser: Browser, script: Scr
 async def test_the_cleanup_does_not_wait_for_the_saga(script: Script, monkeypatch) -> None:
     script.ok("start", "1")
     scenario, is_waiting = Scenario(Sampler(record.load(Settings(script.directory)))), asyncio.Event()
-    monkeypatch.setattr(saga, "is_over", lambda _: is_waiting.set())  # which is never true
+    monkeypatch.setattr(saga, "has_ended", lambda _: is_waiting.set())  # which is never true
 
     async def order() -> None:
         async with scenario.step("a"):

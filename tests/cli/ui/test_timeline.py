@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from quorumlog_cli.ui.logs import OWN_ROWS_MAX, ROWS_MAX, SPANS_MAX
-from quorumlog_cli.ui.network import sides
 from quorumlog_cli.ui.states import Entry, LinkFault, NodeState, Report, RoleChange
-from quorumlog_cli.ui.timeline import EVENTS_MAX, Timeline
+from quorumlog_cli.ui.timeline import EVENTS_MAX, Timeline, sides
 
 
 def report(name: str, commit_index: int, *entries: Entry) -> Report:

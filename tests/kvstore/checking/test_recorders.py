@@ -18,8 +18,8 @@ from kvstore.checking.history import Delete, History, Operation, Put, PutResult,
 from kvstore.checking.history_file import read_history, save_history
 from kvstore.checking.revision_checker import check_revisions
 from kvstore.client import AppliedWithFault, ClientError, OutcomeUnknown
-from quorumlog_cli.demo.clients import _classify, is_told_applied
-from quorumlog_cli.history.calls import perform
+from quorumlog_cli.demo.clients import _classify, is_reported_applied
+from quorumlog_cli.history.rpc import perform
 from tests.support.histories import A, Scribe
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "docs" / "examples" / "record_history.py"))
@@ -75,7 +75,7 @@ def test_of_the_trials(request_: Request, text: str, applied: str, outcome: str)
     asyncio.run(perform(Refuses(error), operation, 1.0))  # type: ignore[arg-type] # has what it takes
     verify(operation, outcome)
     # The demonstrations also show it as applied.
-    assert is_told_applied(operation) == (applied == "yes")
+    assert is_reported_applied(operation) == (applied == "yes")
     assert _classify(operation, {})[1] == ("unmet" if applied == "yes" else "unknown")
 
 

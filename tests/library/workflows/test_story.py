@@ -12,8 +12,8 @@ import pytest
 
 from coordinator.storage import failures
 from quorumlog import NeedsAttention, Refused, Retry, Run, Workflows
-from quorumlog_cli.tx.story import describe, retry_warning
-from quorumlog_cli.tx.workflow_story import as_in_a_call
+from quorumlog_cli.tx.rendering import describe, retry_warning
+from quorumlog_cli.tx.workflow_rendering import format_arguments
 from tests.library.workflows.stories import get, story
 from tests.library.workflows.world import PATIENCE_S, Process, World, outcome, running, virtually
 from tests.support.coordinator.guarded import Api
@@ -409,7 +409,7 @@ async def test_a_halted_workflow_is_not_said_to_go_forward(world: World) -> None
     ],
 )
 def test_arguments_are_shown_as_in_a_call(arguments: str, expected: str) -> None:
-    assert as_in_a_call(arguments) == expected
+    assert format_arguments(arguments) == expected
 
 
 @virtually

@@ -17,8 +17,8 @@ from kvstore.client import Client
 from ngrpc.tls.credentials import channel_credentials
 from ngrpc.tls.expiry import from_pem
 from quorumlog_cli.doctor.certificates import diagnose_certificates, presented, time_left
-from quorumlog_cli.doctor.examination import _numbers, examine
-from quorumlog_cli.doctor.facts import Observation
+from quorumlog_cli.doctor.examination import _metric_totals, examine
+from quorumlog_cli.doctor.observations import Observation
 from quorumlog_server.monitoring.certificates import PEER_METRIC, SERVER_METRIC, Certificates, Port
 from quorumlog_server.monitoring.metrics import as_text
 from quorumlog_server.settings.addresses import TlsFiles
@@ -129,7 +129,7 @@ def test_the_metrics_of_earlier_releases_follow_the_chain(files):
     leaf = issue("leaf", 365, OLD)
     peer = files([leaf], [OLD], "peer")
     certificates = Certificates({Port.CLIENT: files([leaf]), Port.PEER: peer})
-    numbers = _numbers(as_text(certificates.metrics(PeerTls(*peer))))
+    numbers = _metric_totals(as_text(certificates.metrics(PeerTls(*peer))))
     assert days(numbers[SERVER_METRIC]) == days(numbers[PEER_METRIC]) == 5
 
 
@@ -141,7 +141,7 @@ def test_what_cannot_be_parsed_is_skipped():
 def test_doctor_names_a_shared_ca_once(files):
     peer = files([issue("leaf", 365, OLD)], [OLD])
     metrics = as_text(Certificates({Port.PEER: peer}).metrics(PeerTls(*peer)))
-    leaves, authorities = time_left([], metrics, _numbers(metrics), time.time())
+    leaves, authorities = time_left([], metrics, _metric_totals(metrics), time.time())
     seen = Observation("", certificates_left_s=leaves, authorities_left_s=authorities)
     [found] = diagnose_certificates({"n1": seen, "n2": seen})
     assert found.where == "n1, n2"
@@ -173,7 +173,7 @@ async def test_doctor_finds_a_root_that_only_clients_have(files, tmp_path):
     ):
         await served(client)
         facts = await examine(client, 60, channel_credentials(own.authorities, own.certificate, own.key))
-    assert [each.what for each in diagnose_certificates({"n1": facts.seen[0]})] == [
+    assert [each.what for each in diagnose_certificates({"n1": facts.observations[0]})] == [
         "the CA 'ca', in the chain of the certificate for clients, expires in 5 days",
         "the CA 'clients', trusted for clients, expires in 9 days",
     ]

@@ -20,8 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.checking.history import Operation, Put, Range
-from quorumlog_cli.history.calls import perform
-from quorumlog_cli.history.rpc import ALL, Rpc
+from quorumlog_cli.history.rpc import ALL, Rpc, perform
 from tests.support.cluster.changing_members import ChangingCluster
 from tests.support.cluster.cluster import wait_until
 from tests.support.cluster.cuts import Cuts, Judgement, Link, able, judge

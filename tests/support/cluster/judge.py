@@ -19,8 +19,7 @@ from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, check_revisions, missing_revisions
 from kvstore.checking.verdict import check_history
 from kvstore.pb import rpc_pb2
-from quorumlog_cli.history.calls import past, perform
-from quorumlog_cli.history.rpc import ALL, Rpc
+from quorumlog_cli.history.rpc import ALL, Rpc, past, perform
 from tests.support.cluster.cluster import HANG_S, LocalCluster, Member, patiently, wait_until
 
 VIOLATIONS_SHOWN = 3

@@ -20,8 +20,7 @@ from kvstore.checking.history import (
     TxnResult,
 )
 from kvstore.key_ranges import prefix_range
-from quorumlog_cli.history.calls import perform
-from quorumlog_cli.history.rpc import Rpc
+from quorumlog_cli.history.rpc import Rpc, perform
 from tests.support.cluster.cluster import HANG_S, LocalCluster, wait_until
 
 PAUSE_S = 0.004

@@ -23,28 +23,30 @@ _LISTED_MAX: Final = 10
 _CELL_CHARACTERS_MAX: Final = 80
 _FAILING_SHOWN_MAX: Final = 3
 """Steps whose failures are printed. `--step` prints those of any other."""
-_CODE: Final = ("step", "transaction", "undo")
+_FUNCTION_STEP_TYPES: Final = ("step", "transaction", "undo")
 """The types of steps that are named after a function."""
 _START_OF_MEMBER: Final = re.compile(r"[^\s,:]")
 
 
-def facts(story: Json, now: datetime) -> Iterator[tuple[str, str]]:
+def summary(history: Json, now: datetime) -> Iterator[tuple[str, str]]:
     """Yield the lines of a workflow's summary, each as a label and a text."""
-    if story["function"]:
-        service = f" of {short(story['service'])}" if story["service"] else ""
-        yield "function", f"{short(story['function'])}{service}"
-    if story["values_hidden"]:
+    if history["function"]:
+        service = f" of {short(history['service'])}" if history["service"] else ""
+        yield "function", f"{short(history['function'])}{service}"
+    if history["values_hidden"]:
         yield "values", "hidden by its service"
-    if arguments := as_in_a_call(story["arguments"]):
+    if arguments := format_arguments(history["arguments"]):
         yield "arguments", short(arguments)
-    if story["generation"]:
-        yield "continued", f"as new {_times(story['generation'])}; the steps are those of its current run"
-    yield from ((name, short(story[name])) for name in ("progress", "result") if story[name])
-    yield from _listed("waits for", [_wait(each, now) for each in story["waits"]], len(story["waits"]))
-    yield from _listed("unreceived", [*map(_delivery, story["unreceived"])], story["unreceived_total"])
-    if story["parent"]:
-        yield "parent", _link(story["parent"])
-    yield from _listed("children", [*map(_link, story["children"][-_LISTED_MAX:])], story["children_total"])
+    if history["generation"]:
+        yield "continued", f"as new {_times(history['generation'])}; the steps are those of its current run"
+    yield from ((name, short(history[name])) for name in ("progress", "result") if history[name])
+    yield from _listed("waits for", [_wait(each, now) for each in history["waits"]], len(history["waits"]))
+    yield from _listed("unreceived", [*map(_delivery, history["unreceived"])], history["unreceived_total"])
+    if history["parent"]:
+        yield "parent", _link(history["parent"])
+    yield from _listed(
+        "children", [*map(_link, history["children"][-_LISTED_MAX:])], history["children_total"]
+    )
 
 
 def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str, str]]:
@@ -57,7 +59,7 @@ def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str,
         )
 
 
-def as_in_a_call(arguments: str | None) -> str:
+def format_arguments(arguments: str | None) -> str:
     """Return `[[1], {"a": 2}]` as `1, a=2`. The arguments of DTM's clients may be any text."""
     text = arguments or "[[], {}]"
     with suppress(ValueError, RecursionError):
@@ -107,16 +109,16 @@ def _delivery(sent: Json) -> str:
 
 
 def _link(link: Json) -> str:
-    facts = [link["function"], link.get("shown_status", link["status"])]
+    summary = [link["function"], link.get("shown_status", link["status"])]
     if link["status"] == "failed" and link.get("may_be_committed"):
-        facts.append("some work may be committed")
-    known = ", ".join(map(printable, filter(None, facts)))
+        summary.append("some work may be committed")
+    known = ", ".join(map(printable, filter(None, summary)))
     return printable(link["gid"]) + (known and f" ({known})")
 
 
-def steps(story: Json, now: datetime) -> Iterator[str]:
+def steps(history: Json, now: datetime) -> Iterator[str]:
     """List the steps, and then the failures of the function and of the steps that matter most."""
-    shown, first, total = story["steps"], story["steps_offset"], story["steps_total"]
+    shown, first, total = history["steps"], history["steps_offset"], history["steps_total"]
     if shown:
         yield from columns([_STEPS_HEADER, *(_row(step, now) for step in shown)])
     elif not total:
@@ -124,9 +126,9 @@ def steps(story: Json, now: datetime) -> Iterator[str]:
     if len(shown) < total:
         part = f"Steps {first + 1} to {first + len(shown)}" if shown else "None"
         yield f"{part} of {total}. --offset and --limit show others."
-    if story["failures"]:
+    if history["failures"]:
         yield from ("", "The function itself has raised an exception:")
-        yield from _failures(story["failures"], now)
+        yield from _failures(history["failures"], now)
     failing = sorted((step for step in shown if step["failures"]), key=lambda step: step["state"] == "done")
     for step in failing[:_FAILING_SHOWN_MAX]:
         yield ""
@@ -135,10 +137,10 @@ def steps(story: Json, now: datetime) -> Iterator[str]:
         yield from ("", "--step shows the failed attempts of the other steps.")
 
 
-def whole_steps(story: Json, now: datetime) -> Iterator[str]:
+def step_details(history: Json, now: datetime) -> Iterator[str]:
     """Describe a step and its compensation, with nothing left out."""
-    yield from columns([_STEPS_HEADER[:-1], *(_row(step, now)[:-1] for step in story["steps"])])
-    for step in story["steps"]:
+    yield from columns([_STEPS_HEADER[:-1], *(_row(step, now)[:-1] for step in history["steps"])])
+    for step in history["steps"]:
         for label in ("result", "reason", "undo", "child", "worker"):
             if step[label] and step["op"] != "compensate":
                 yield f"  {label:6}  {printable(step[label])}"
@@ -149,7 +151,7 @@ def whole_steps(story: Json, now: datetime) -> Iterator[str]:
 
 def _row(step: Json, now: datetime) -> Sequence[str]:
     started, ended = (step[name] and parse_time(step[name]) for name in ("started", "ended"))
-    name = step["name"] if step["type"] in _CODE else f"{step['type']} {step['name']}".rstrip()
+    name = step["name"] if step["type"] in _FUNCTION_STEP_TYPES else f"{step['type']} {step['name']}".rstrip()
     outcome = step["result"] or step["reason"] or ""
     if step["failures"] and step["state"] not in ("done", "refused"):
         outcome = _exception(step["failures"][-1])

@@ -1,7 +1,8 @@
-"""Presents a transaction: its status, what happens next and when, and who has to act.
+"""Renders transactions and participants as text: their status, what happens next and when, and who has to
+act.
 
-These are pure functions of the coordinator's JSON and its time. The coordinator decides what they say, in the
-field `explanation`. A member of the previous release sends none, and then only its facts are shown.
+These are pure functions of the coordinator's JSON and its time. The coordinator provides the wording, in the
+field `explanation`. A member of the previous release sends none, and then only the other fields are shown.
 """
 
 from __future__ import annotations
@@ -10,11 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
+from quorumlog._protocol import grpc_calls
 from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import ago, clock, columns, duration, parse_time, short, until
-from quorumlog_cli.tx import workflow_story
+from quorumlog_cli.tx import workflow_rendering
 from quorumlog_cli.tx.client import Json
-from quorumlog_cli.tx.participants import why_blocked
 
 Row = Sequence[str]
 
@@ -23,9 +24,10 @@ TIMELINE_HEADER: Final = ("TIME", "TOOK", "STEP", "RESULT", "NODE", "DETAIL")
 
 UNEXPLAINED: Final = "this member has an older release: its statuses are DTM's, and it explains nothing"
 _NO_RECORDS: Final = "No steps are recorded: there were none, or their records have been removed."
+PARTICIPANTS_HEADER: Final = ("PARTICIPANT", "ROUTE", "CALLS", "WAITING", "STATE")
 
 
-def is_over(transaction: Json) -> bool:
+def has_ended(transaction: Json) -> bool:
     return transaction["status"] in ("succeed", "failed")
 
 
@@ -33,7 +35,7 @@ def shown_status(transaction: Json) -> str:
     return printable(transaction.get("explanation", transaction)["status"])
 
 
-def _explained(transaction: Json, field: str) -> str:
+def _explanation_field(transaction: Json, field: str) -> str:
     return printable(transaction.get("explanation", {}).get(field) or "")
 
 
@@ -58,7 +60,7 @@ def _remark(transaction: Json, now: datetime) -> str:
         return printable(transaction["attention"])  # it ends with what to do
     else:
         parts = [
-            _hold_up(transaction, now) or _explained(transaction, "failure"),
+            _blocker(transaction, now) or _explanation_field(transaction, "failure"),
             next_event(transaction, now),
         ]
     if transaction["status"] == "failed" and transaction.get("may_be_committed"):
@@ -73,16 +75,18 @@ def describe(transaction: Json, now: datetime, *, is_one_step: bool = False) -> 
     yield ""
     yield from columns([(f"  {label}", text) for label, text in _summary(transaction, now) if text])
     yield ""
-    told = transaction.get("story")
+    history = transaction.get("story")
     if (
-        told
-        and is_over(transaction)
-        and not (told["steps_total"] or told["failures"] or transaction["timeline"])
+        history
+        and has_ended(transaction)
+        and not (history["steps_total"] or history["failures"] or transaction["timeline"])
     ):
         yield _NO_RECORDS
         return
-    if told:
-        yield from (workflow_story.whole_steps if is_one_step else workflow_story.steps)(told, now)
+    if history:
+        yield from (workflow_rendering.step_details if is_one_step else workflow_rendering.steps)(
+            history, now
+        )
         if actions := [entry for entry in transaction["timeline"] if not entry["branch"] and not is_one_step]:
             rows = (_timeline_row(entry, parse_time(entry["started"])) for entry in actions)
             yield from ("", *columns([TIMELINE_HEADER, *rows]))
@@ -100,19 +104,19 @@ def _summary(transaction: Json, now: datetime) -> Iterator[tuple[str, str]]:
     if transaction["attention"]:
         yield "attention", printable(transaction["attention"])  # it ends with what to do
     else:
-        yield "failure", _explained(transaction, "failure")
+        yield "failure", _explanation_field(transaction, "failure")
     if participant := transaction.get("waits_for"):
         if participant["address"] not in transaction["attention"]:
             yield "waits for", f"{short(participant['address'])}, which {why_blocked(participant, now)}"
         if participant["failing_since"]:
             since = parse_time(participant["failing_since"])
             yield "failing", f"since {clock(since, now)}, {ago(since, now)}"
-    if told := transaction.get("story"):
-        yield from workflow_story.facts(told, now)
+    if history := transaction.get("story"):
+        yield from workflow_rendering.summary(history, now)
     yield from _locks(transaction.get("runs_in") or {})
     yield "next", next_event(transaction, now)
-    yield "who acts", _explained(transaction, "who_acts")
-    yield "to do", _explained(transaction, "what_to_do")
+    yield "who acts", _explanation_field(transaction, "who_acts")
+    yield "to do", _explanation_field(transaction, "what_to_do")
     created = parse_time(transaction["created"])
     yield "begun", f"{clock(created, now)}, {ago(created, now)}"
     if transaction["finished"]:
@@ -122,7 +126,7 @@ def _summary(transaction: Json, now: datetime) -> Iterator[tuple[str, str]]:
     if transaction["rollback_reason"]:
         yield "reason", short(transaction["rollback_reason"])
     if "explanation" in transaction:
-        yield "committed", _explained(transaction, "committed")
+        yield "committed", _explanation_field(transaction, "committed")
     elif transaction["status"] == "failed" and transaction.get("may_be_committed"):
         yield "committed", "some work may be committed"
     if transaction["tags"]:
@@ -132,7 +136,7 @@ def _summary(transaction: Json, now: datetime) -> Iterator[tuple[str, str]]:
 
 
 def _locks(runs_in: Json) -> Iterator[tuple[str, str]]:
-    """Say which keys a workflow holds or waits for, and who waits for it."""
+    """Describe which keys a workflow holds or waits for, and who waits for it."""
     if runs_in.get("locks"):
         yield "wants lock" if runs_in["blocked_by"] else "holds lock", _listed(runs_in["locks"])
     if runs_in.get("blocks"):
@@ -144,20 +148,20 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def describe_state(transaction: Json) -> str:
-    return ": ".join(filter(None, (shown_status(transaction), _explained(transaction, "progress"))))
+    return ": ".join(filter(None, (shown_status(transaction), _explanation_field(transaction, "progress"))))
 
 
 def next_event(transaction: Json, now: datetime) -> str:
-    """Say what the coordinator does next, and when; "" if it has not explained that."""
-    time = _explained(transaction, "next_time")
-    return _explained(transaction, "next") + (time and f" {until(parse_time(time), now)}")
+    """Describe what the coordinator does next, and when; "" if it has not explained that."""
+    time = _explanation_field(transaction, "next_time")
+    return _explanation_field(transaction, "next") + (time and f" {until(parse_time(time), now)}")
 
 
-def _hold_up(transaction: Json, now: datetime) -> str:
-    """Say for which participant a transaction waits, and why; "" if it waits for none."""
+def _blocker(transaction: Json, now: datetime) -> str | None:
+    """Describe for which participant a transaction waits, and why; None if it waits for none."""
     participant = transaction.get("waits_for")
     if not participant:
-        return ""
+        return None
     return f"waits for {short(participant['address'])}, which {why_blocked(participant, now)}"
 
 
@@ -178,7 +182,7 @@ def timeline(transaction: Json, now: datetime) -> Iterator[str]:
     rows = list(timeline_rows(transaction, now))
     is_workflow = transaction["type"] == "workflow"  # a worker reports a step only once it has ended
     none = "No step has ended yet." if is_workflow else "Nothing has been called yet."
-    none = _NO_RECORDS if is_over(transaction) else none
+    none = _NO_RECORDS if has_ended(transaction) else none
     yield from columns([TIMELINE_HEADER, *rows]) if rows else [none]
 
 
@@ -219,12 +223,12 @@ def _timeline_row(entry: Json, started: datetime) -> Row:
 
 
 def retry_effect(transaction: Json) -> str:
-    """Say in a few words what a retry does."""
+    """Describe in a few words what a retry does."""
     return "failed calls are retried now"
 
 
 def retry_warning(transaction: Json) -> Iterator[str]:
-    """Say which calls a retry makes."""
+    """Describe which calls a retry makes."""
     steps = transaction.get("explanation", {}).get("steps", ())
     if transaction.get("runs_in"):
         yield f"{short(transaction['gid'])} retries any failing step now, or is replayed if it has halted."
@@ -238,13 +242,13 @@ def retry_warning(transaction: Json) -> Iterator[str]:
 
 
 def rollback_effect(transaction: Json) -> str:
-    """Say in a few words what a rollback does."""
+    """Describe in a few words what a rollback does."""
     each = {"tcc": "reservation is cancelled", "xa": "database rolls back"}
     return f"rolled back: every {each.get(transaction['type'], 'step that was called is compensated')}"
 
 
 def rollback_warning(transaction: Json) -> Iterator[str]:
-    """Say which compensations a rollback calls."""
+    """Describe which compensations a rollback calls."""
     yield f"{short(transaction['gid'])} will be rolled back."
     if "explanation" not in transaction:
         return
@@ -257,7 +261,7 @@ def rollback_warning(transaction: Json) -> Iterator[str]:
 
 
 def stop_effect(transaction: Json) -> str:
-    """Say in a few words what a stop does."""
+    """Describe in a few words what a stop does."""
     return "stopped: nothing more is called, and nothing is compensated"
 
 
@@ -295,3 +299,50 @@ def resume_warning(cluster: Json, *, may_have_workflows: bool) -> Iterator[str]:
 
 def _name(call: Json) -> str:
     return printable(f"{call['branch']}/{call['op']}")
+
+
+def why_blocked(participant: Json, now: datetime) -> str:
+    """Describe why calls to a participant have to wait: it is failing, or other calls are queued for it."""
+    if participant["failing_since"]:
+        since = parse_time(participant["failing_since"])
+        failing_for = duration((now - since).total_seconds())
+        return f"has been failing for {failing_for}: {short(participant['reason'])}"
+    return f"is busy, with {participant['waiting']} queued"
+
+
+def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
+    """Yield a row for each address, and for each route that is failing or has a queue."""
+    failing = {each["address"] for each in participants if each.get("failing_since")}
+    partly_failing = {_split(address)[0] for address in failing}
+    for each in participants:
+        address, route = _split(each["address"])
+        if address in failing and each["address"] not in failing:
+            continue  # this route only waits for its address
+        yield (
+            printable(address),
+            printable(route),
+            f"{each['running']} of {each['limit']}",
+            str(each.get("waiting") or ""),
+            _problem(each, now) or ("its other routes work" if address in partly_failing else "works"),
+        )
+
+
+def _split(participant: str) -> tuple[str, str]:
+    """Return the address of a participant, and the path if it is a single route."""
+    if method := grpc_calls.method_of(participant):
+        return participant.removesuffix(method), method
+    if grpc_calls.URL.fullmatch(participant):  # etcd:///NAME has a slash, but no path
+        return participant, ""
+    scheme, _, rest = participant.partition("://")
+    host, slash, path = rest.partition("/")
+    return f"{scheme}://{host}", slash + path
+
+
+def _problem(participant: Json, now: datetime) -> str | None:
+    """Describe what is wrong with a participant; None if nothing is."""
+    if participant.get("failing_since"):
+        again = until(parse_time(participant["paused_until"]), now)
+        return f"{why_blocked(participant, now)}; next probe {again}"
+    if not participant["is_open"]:  # the field means "open for calls"
+        return "circuit breaker open"
+    return "at its concurrency limit" if participant["running"] >= participant["limit"] else None

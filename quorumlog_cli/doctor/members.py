@@ -1,0 +1,146 @@
+"""Diagnoses single members: those that have stopped serving, run out of space, fail reads, or have
+quarantined data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from kvstore.client import (
+    AckStatus,
+    AuthenticationFailed,
+    Client,
+    ClientError,
+    MemberStatus,
+    PermissionDenied,
+)
+from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.doctor.observations import Observation, samples
+from quorumlog_server.files import set_aside
+from quorumlog_server.monitoring.forecast import DAY_S, DISK, HOUR_S, QUOTA, SPACE_LEFT_METRIC
+from quorumlog_server.monitoring.unready import ASIDE_METRIC, STEPS_METRIC, Cause
+
+_FREE_SPACE = (
+    "Remove other files from its disk, or enlarge it. Or free space with `quorumlog compact`. It then "
+    "returns by itself.",
+    Section.ASIDE,
+)
+ADVICE: Mapping[Cause, tuple[str, Section]] = {
+    Cause.FULL_DISK: _FREE_SPACE,
+    Cause.NO_ROOM_FOR_SNAPSHOT: _FREE_SPACE,
+    Cause.UNUSABLE_DIRECTORY: (
+        "It does so by itself within seconds, if the others have a majority. One that was removed as dead "
+        "waits until they need a voter. Its log and /readyz say what it waits for. Keep the directory until "
+        "then.",
+        Section.REJOINING,
+    ),
+}
+SPACE_DAYS: Final = 14
+"""Space that runs out sooner is mentioned."""
+
+_MORE: Final = {DISK: "enlarge the disk", QUOTA: "raise --quota-backend-bytes"}
+HEALTH_CHECK: Final = "etcd_server_healthcheck"
+_CLEAN_UP: Final = (
+    "The member's log has the cause. If that was damage, check the disk. Once the cluster is healthy, delete "
+    "what was set aside."
+)
+
+
+def reported_cause(metrics: str) -> Cause | None:
+    """Return why a member has stopped serving, by its metrics; None if it has not."""
+    reported = {each.labels["cause"] for each in samples(metrics, ASIDE_METRIC, "cause") if each.value}
+    return next((cause for cause in Cause if cause.value in reported), None)
+
+
+def diagnose_stopped(name: str, observed: Observation) -> Iterator[Finding]:
+    if observed.stop_cause is not None:
+        yield Finding(name, f"has stepped aside: {observed.stop_cause.text}", *ADVICE[observed.stop_cause])
+    elif steps := observed.metrics.get(f"{STEPS_METRIC}_total"):
+        yield Finding(
+            name,
+            f"has stepped aside {'once' if steps == 1 else f'{steps:.0f} times'} since it started",
+            "Its log says why. If it ran out of space or found damaged data, check its disk. If the leader "
+            "had removed it, as a dead voter or a spare, there is nothing to do.",
+            Section.ASIDE,
+            is_urgent=False,
+        )
+
+
+def reported_space_left(metrics: str) -> Mapping[str, float]:
+    found = samples(metrics, SPACE_LEFT_METRIC, "limit")
+    return {each.labels["limit"]: each.value for each in found if each.labels["limit"] in _MORE}
+
+
+def diagnose_space(name: str, observed: Observation) -> Iterator[Finding]:
+    for limit, left_s in observed.space_left_s.items():
+        if left_s < SPACE_DAYS * DAY_S:
+            yield Finding(
+                name,
+                f"at the present growth, its {limit} is full {_when(left_s)}",
+                "Set --auto-compaction-retention if old versions are kept, or shorten it or "
+                f"--coordinator-retention. Otherwise delete keys, or {_MORE[limit]}.",
+                Section.SPACE_FORECAST,
+                is_urgent=left_s < DAY_S,
+            )
+
+
+def _when(left_s: float) -> str:
+    if left_s < 2 * HOUR_S:
+        return "within two hours"
+    return f"in {left_s / HOUR_S:.0f} hours" if left_s < 2 * DAY_S else f"in {left_s / DAY_S:.0f} days"
+
+
+async def try_read(client: Client, endpoint: str, status: MemberStatus, metrics: str) -> str | None:
+    """Make a linearizable read at `endpoint`. Return the error; None if it succeeds, or would prove nothing.
+
+    A member that applies nothing may still report a good status. This reads the member list, which needs no
+    permission for any key. A learner refuses such reads of clients, but has made one itself to answer the
+    request for its `metrics`.
+    """
+    if not status.leader:  # which has findings of its own
+        return None
+    if status.is_learner:
+        failed = [each.labels["name"] for each in samples(metrics, HEALTH_CHECK, "name") if not each.value]
+        return "its health check got no result in time" if "linearizable_read" in failed else None
+    try:
+        async with client.elsewhere([endpoint]) as member:
+            await member.member_list(linearizable=True)
+    except (AuthenticationFailed, PermissionDenied):
+        return None
+    except ClientError as error:
+        return error.message
+    return None
+
+
+def diagnose_read(name: str, observed: Observation, acks: AckStatus | None) -> Iterator[Finding]:
+    if observed.status is None or not observed.read_failure:
+        return
+    advice = (
+        "Check again in 10 seconds: it may be catching up, or an election may be under way. If nothing "
+        "changes, see its log, check its disk, and restart it."
+    )
+    section = None
+    if acks and acks.health and acks.health.is_met is False and acks.settings.wait_point == "before_apply":
+        advice = "Meet or relax the ack policy first: with `before_apply`, reads may wait for it too."
+        section = Section.ACKS
+    what = f"fails a linearizable read: {observed.read_failure}"
+    yield Finding(name, what, advice, section, is_urgent=not observed.status.is_learner)
+
+
+def diagnose_quarantine(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
+    """Yield the members that have quarantined unusable data. `metrics` are by member name."""
+    for name, values in metrics.items():
+        if count := values.get(set_aside.METRIC):
+            what = f"has set unusable data aside, in its data directory ({count:.0f} of {set_aside.PREFIX}*)"
+            yield Finding(name, what, _CLEAN_UP, Section.REJOINING, is_urgent=False)
+
+
+def diagnose_kept(data_dir: str) -> Iterator[Finding]:
+    """Yield what was set aside in a data directory."""
+    for path in set_aside.directories(data_dir):
+        if path.endswith(set_aside.UNFINISHED):
+            what = "the member was interrupted while it set its unusable data aside"
+            yield Finding(path, what, "Start it: it finishes that, and rejoins.", Section.REJOINING)
+        else:
+            what = "holds unusable data that the member has set aside"
+            yield Finding(path, what, _CLEAN_UP, Section.REJOINING, is_urgent=False)

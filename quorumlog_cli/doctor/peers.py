@@ -1,0 +1,145 @@
+"""Diagnoses the connections between members: broken links, a second cluster, and copies of members.
+
+A link has two directions, each with a connection of its own. If only one of them fails, there may be a
+leader, and most requests work. So the failure easily goes unnoticed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from kvstore.client import MemberStatus
+from quorumlog_cli.doctor.findings import Finding, Section
+from quorumlog_cli.doctor.observations import ClusterState, samples
+from quorumlog_server.monitoring.metrics import OUTSIDER, OUTSIDER_LABELS
+from raft import OutsiderKind
+
+_ELSEWHERE: Final = (
+    "This address leads to another member: does the machine of {source} resolve the name wrongly? If the "
+    "address is outdated: quorumlog member update {target} --peer-urls URL",
+    Section.ADDRESS,
+)
+
+_UNKNOWN_NAME: Final = (
+    "The machine of {source} cannot resolve this name: check its DNS. If the address is outdated: quorumlog "
+    "member update {target} --peer-urls URL",
+    Section.ADDRESS,
+)
+
+_SOME_TLS: Final = (
+    "Do all members have https peer URLs, or none? If only some have, stop all members, and start them with "
+    "the same kind.",
+    Section.PEER_TLS,
+)
+
+ADVICE: Mapping[str, tuple[str, Section]] = {
+    "injected fault": (
+        "Remove the injected fault. For a local cluster: quorumlog cluster heal. For a member that you "
+        "started yourself: quorumlog fault heal --data-dir DIR",
+        Section.FAULTS,
+    ),
+    "runs release": ("Give {source} and {target} the same release.", Section.UPGRADE),
+    "own certificate": ("Give {source} a certificate that the others accept.", Section.PEER_TLS),
+    "certificate": ("Give {target} a certificate that the others accept.", Section.PEER_TLS),
+    "no TLS": _SOME_TLS,
+    "closed the connection": _SOME_TLS,
+    "Connection reset": _SOME_TLS,
+    "this is member": _ELSEWHERE,
+    "belongs to cluster": _ELSEWHERE,
+    "name resolution": _UNKNOWN_NAME,
+    "not known": _UNKNOWN_NAME,
+    "Connection refused": (
+        "{target} runs, but does not listen there: see its --listen-peer-urls, and firewalls. If the address "
+        "is outdated: quorumlog member update {target} --peer-urls URL",
+        Section.ADDRESS,
+    ),
+}
+"""Advice by a substring of the reason. The first match wins."""
+
+OTHERWISE = (
+    "Look for a firewall or a route that stops connections in this direction.",
+    Section.NO_CONTACT,
+)
+_CHOOSE: Final = (
+    "Delete nothing: each cluster may have writes that the other lacks. Find out which one has the data that "
+    "you need, stop the members of the other, and keep their data directories."
+)
+
+_FINDINGS: Final[Mapping[OutsiderKind, Finding]] = {
+    OutsiderKind.OTHER_FOUNDING: Finding(
+        "",
+        "there are two clusters with the same id and different data, which refuse each other",
+        f"Members that all start without their volumes found a new, empty cluster. {_CHOOSE}",
+        Section.TWO_CLUSTERS,
+    ),
+    OutsiderKind.OTHER_CLUSTER: Finding(
+        "",
+        "members of another cluster use the addresses of this one, and clients may reach both",
+        "A restore or force-new-cluster may have left old members running, or an address is outdated. "
+        f"{_CHOOSE}",
+        Section.TWO_CLUSTERS,
+    ),
+    OutsiderKind.OTHER_RELEASE: Finding(
+        "",
+        "members are refused, because their releases are too far apart",
+        "A release works only with the previous one. Stop all members of the older release, and start them "
+        "with the newer one.",
+        Section.UPGRADE,
+    ),
+    OutsiderKind.COPY: Finding(
+        "",
+        "a copy of a member's data directory was started, and refused",
+        "Stop the copy. To make a separate cluster from it: quorumlog force-new-cluster",
+        Section.COPIES,
+        is_urgent=False,
+    ),
+}
+
+
+def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -> Iterator[Finding]:
+    """Yield the links that fail although both ends have answered. Members with the same error share a
+    finding."""
+    responding = {status.header.member_id for status in statuses}
+    sources: dict[tuple[int, str], list[str]] = {}
+    for status in statuses:
+        source = status.header.member_id
+        for target, reason in status.unreached.items():
+            if target in responding:
+                sources.setdefault((target, reason), []).append(names.get(source, f"{source:x}"))
+    for (target, reason), found in sources.items():
+        source_names, target_name = ", ".join(found), names.get(target, f"{target:x}")
+        advice, section = next((entry for part, entry in ADVICE.items() if part in reason), OTHERWISE)
+        advice = advice.format(source=source_names, target=target_name)
+        yield Finding(source_names, f"cannot reach {target_name}: {reason}", advice, section)
+
+
+def reported_outsiders(metrics: str) -> Mapping[OutsiderKind, Sequence[str]]:
+    """Return the outsiders in a member's metrics, each as its address or else its id."""
+    found = [each.labels for each in samples(metrics, OUTSIDER, *OUTSIDER_LABELS)]
+    return {
+        kind: addresses
+        for kind in OutsiderKind
+        if (
+            addresses := [
+                each["address"] or each["member_id"] for each in found if each["kind"] == kind.value
+            ]
+        )
+    }
+
+
+def has_other_founding(state: ClusterState) -> bool:
+    """Whether the members that answered may belong to two clusters, although their ids agree."""
+    return any(OutsiderKind.OTHER_FOUNDING in observed.outsiders for observed in state.observations)
+
+
+def diagnose_outsiders(state: ClusterState) -> Iterator[Finding]:
+    """Yield a finding for each kind of outsider, which says who has met whom."""
+    for kind, finding in _FINDINGS.items():
+        meetings = [
+            f"{observed.endpoint} has met {', '.join(sorted(set(observed.outsiders[kind])))}"
+            for observed in state.observations
+            if kind in observed.outsiders
+        ]
+        if meetings:
+            yield finding._replace(what=f"{finding.what}: {'; '.join(meetings)}")
