@@ -26,8 +26,6 @@ class Verdict(StrEnum):
 
 
 class Ack(NamedTuple):
-    """The result of an ack barrier."""
-
     verdict: Verdict
     acked: int = 0
     """The members besides the leader that are known to have the writes."""

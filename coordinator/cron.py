@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
-from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, get_args
+from typing import Final, Literal, NamedTuple, TypeAlias, get_args
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
@@ -52,16 +52,6 @@ _TERM: Final = re.compile(r"(\*|(\d\d?|[a-z]{3})(-(\d\d?|[a-z]{3}))?)(/\d+)?")
 """What crontab(5) allows between two commas. cronsim also takes `L` and `#`, which are refused."""
 _UNTIL_SUNDAY: Final = re.compile(r"\b(0?[1-7]|mon|tue|wed|thu|fri|sat)-(00?|sun)\b", re.I)
 _EPOCH: Final = datetime(1970, 1, 1)
-
-
-class Times(Protocol):
-    def after(self, unix_s: int) -> int:
-        """Return the first time after this one."""
-        ...
-
-    def until(self, unix_s: int) -> int:
-        """Return the last time that is not after this one."""
-        ...
 
 
 def normalize(text: str) -> str:
@@ -188,6 +178,10 @@ def _real(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
             unix_s = int(at.replace(tzinfo=zone, fold=fold).timestamp())
             if datetime.fromtimestamp(unix_s, zone).replace(tzinfo=None, fold=0) == at:
                 yield unix_s
+
+
+Times: TypeAlias = _Interval | _Cron
+"""The times of a schedule. `after(t)` returns the first one after t, and `until(t)` the last one up to t."""
 
 
 class Firing(NamedTuple):

@@ -21,4 +21,4 @@ class _TranslatingErrors:
 
 
 TRANSLATING_ERRORS: Final = _TranslatingErrors()
-"""A context manager."""
+"""A context manager that raises TooNew for UnknownVersion, and StoreUnavailable for KVUnavailable."""

@@ -60,7 +60,7 @@ def _configuration(membership: Membership) -> Description:
 
 
 def _command(command: bytes) -> Description:
-    """Raises what `describe` catches, if the command is malformed."""
+    """Describe a command of the store. A malformed one raises what `describe` catches."""
     if command[0] == CommandKind.CHECKED:
         command = command_pb2.CheckedCommand.FromString(command[KIND_BYTES:]).command
     if command[0] == CommandKind.SESSION:

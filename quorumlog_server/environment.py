@@ -56,16 +56,16 @@ BYTE_ORDER_MARK: Final = "\ufeff"
 """Some editors write it at the beginning of a file."""
 
 
-def given(environ: Mapping[str, str], name: str) -> str | None:
+def read_variable(environ: Mapping[str, str], name: str) -> str | None:
     """Return the value of a variable; None if it is missing or blank."""
     value = environ.get(name)
     return value if value and not value.isspace() else None
 
 
 def plain_setting(environ: Mapping[str, str], name: str) -> str | None:
-    """Like `given`, but without the quotes, spaces and line ending that an environment file leaves around the
-    value. For settings in which these cannot be meant."""
-    return unquoted(given(environ, name) or "") or None
+    """Return the value of a variable without the quotes, spaces and line ending that an environment file
+    leaves around the value. For settings in which these cannot be meant."""
+    return unquoted(read_variable(environ, name) or "") or None
 
 
 def without_etcd_variables(environ: Mapping[str, str]) -> dict[str, str]:

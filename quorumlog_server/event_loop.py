@@ -11,7 +11,7 @@ import uvloop
 
 
 def run_to_end(main: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`, but the outcome is that of `main` even if no file descriptor is left.
+    """Run `main` on uvloop. Unlike with `asyncio.run`, its outcome counts even if no file descriptor is left.
 
     uvloop needs two descriptors each time it starts, so also for the cleanup. Without them it raises OSError,
     counts as running for ever, and cannot be closed. The process is about to exit, and does without.

@@ -27,9 +27,9 @@ from quorumlog._text.words import unquoted
 
 _HOST: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](:\d*)?|(?P<name>[^:\[\]]+)(:\d*)?")
 
-StoreRequirement: TypeAlias = Callable[[bool], str]
+StoreRequirement: TypeAlias = Callable[[bool], str | None]
 """Takes `Request.is_tls`. Returns what the store requires and such a client has not shown, as in "a login";
-"" if there is nothing."""
+None if there is nothing."""
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,8 @@ _USAGE: Final = f"after the token come its roles: {', '.join(Role)}; then option
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token. Only its hash is kept, so the secret appears in no log and no memory dump."""
+    """A bearer token and its rights. Only its hash is kept, so the secret appears in no log and no memory
+    dump."""
 
     digest: bytes
     roles: frozenset[Role]
@@ -71,8 +72,9 @@ class Access:
     def __init__(
         self, tokens: Sequence[Token], names: Iterable[str], store_requires: StoreRequirement | None = None
     ) -> None:
-        """Without `tokens`, a client may do everything, unless the store requires more of it. Later changes
-        of `tokens` take effect, but never open the API. `names` are additional host names of this server."""
+        """Set up the checks. Without `tokens`, a client may do everything, unless the store requires more of
+        it. Later changes of `tokens` take effect, but never open the API. `names` are additional host names
+        of this server."""
         self._tokens = tokens
         self._needs_token = bool(tokens)
         self._store_requires = None if tokens else store_requires

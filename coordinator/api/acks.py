@@ -21,15 +21,13 @@ _WITHOUT_BARRIER: Final = frozenset(
     (
         "/api/dtmsvr/newGid",  # stores nothing
         *("/v1/workflows/journals", "/v1/workflows/last_restore"),  # likewise
-        *(f"/v1/workflows/{name}" for name in ("poll", "await", "renew", "leave")),  # these only bring hints
+        *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),  # these only bring hints
         JSON_RPC,  # has its errors in the body, and passes the barrier itself
     )
 )
-_OF_WORKERS: Final = frozenset(
-    f"/v1/workflows/{name}" for name in ("batch", "claim", "step", "end", "report", "event")
-)
-"""Worker routes. A response lets the worker execute steps, so these fail only if the ack policy blocks calls
-to participants too. The response to a batch carries the verdict on the workflows that it starts."""
+_WORKER_BATCH: Final = "/v1/workflows/batch"
+"""The route of workers. A response lets the worker execute steps, so it fails only if the ack policy blocks
+calls to participants too. The response to a batch carries the verdict on the workflows that it starts."""
 _MET: Final = {Verdict.MET: "yes", Verdict.DEGRADED: "no", Verdict.UNMET: "no", Verdict.UNKNOWN: "unknown"}
 
 
@@ -37,7 +35,7 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
     """Return a route whose responses wait for the ack policy, if it can change something."""
     if route.role in (None, Role.READ) or route.path in _WITHOUT_BARRIER:
         return route
-    handler, is_of_workers = route.handler, route.path in _OF_WORKERS
+    handler, is_of_workers = route.handler, route.path == _WORKER_BATCH
 
     async def handle(request: Request) -> Response:
         try:

@@ -29,13 +29,14 @@ TEXT_CHARACTERS_MAX: Final = 300
 _SUBJECTS: Final = ("topic", "step", "event", "message", "dry_run", "reason")
 """The parameters of an operator's request that are logged."""
 _SELECTORS: Final = ("id", "tag", "status", "type", "service", "function", "since", "until")
-"""So are those that select transactions. A purge leaves no timeline that could say who has asked for it."""
+"""The logged parameters that select transactions. A purge leaves no timeline that could say who has asked for
+it."""
 
 
 class AuditLog:
     def __init__(self) -> None:
         self._refusals: Counter[tuple[str, int]] = Counter()
-        """Those of the current interval, by token and status."""
+        """The refusals of the current interval, by token and status."""
 
     def refusal(self, request: Request, error: CoordinatorError) -> None:
         if not self._refusals:

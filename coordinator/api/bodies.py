@@ -46,7 +46,7 @@ CACHED_BYTES_MAX: Final = 4_096
 """Longer or larger lists of steps are parsed every time, which keeps the cache within a few megabytes."""
 
 CheckUrl: TypeAlias = Callable[[str], object]
-"""Raises ValueError if the coordinator may not call a URL."""
+"""A function that raises ValueError if the coordinator may not call a URL."""
 
 _PROTOCOLS: Final = frozenset({"", "http", "grpc", "json-rpc"})
 _BRANCH_ID: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
@@ -175,7 +175,7 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
 
 
 def _cached_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
-    """Like `_read_steps`, but cached, since a service sends the same steps again and again. Return nothing if
+    """Parse steps through a cache, since a service sends the same steps again and again. Return nothing if
     the steps cannot be cached or are invalid; the caller then uses `_read_steps`."""
     if len(steps) > CACHED_STEPS_MAX:
         return ()

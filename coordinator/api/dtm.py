@@ -7,21 +7,37 @@ import json
 import secrets
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
-from coordinator.api import bodies
+from coordinator.acks import AckBarrier
+from coordinator.api import acks, bodies
 from coordinator.api.access import Role
-from coordinator.api.answers import PREPARE_WORKFLOW, SUCCESS, Ongoing, RolledBack, answer, dtm_answer
+from coordinator.api.answers import (
+    PREPARE_WORKFLOW,
+    SUCCESS,
+    Ongoing,
+    RolledBack,
+    answer,
+    dtm_answer,
+    status_of,
+)
 from coordinator.api.fields import Fields, parse_object
-from coordinator.api.lint import probable_mistakes
+from coordinator.api.lint import misspelt_fields, probable_mistakes
 from coordinator.api.messages import Handler, Request, Response, WaitLimit
 from coordinator.api.routes import Route, Rule
 from coordinator.coordinator import Coordinator
-from coordinator.errors import AlreadyDecided, BadRequest, NotFound, StoreUnavailable
+from coordinator.errors import (
+    AlreadyDecided,
+    BadRequest,
+    CoordinatorError,
+    Denied,
+    NotFound,
+    StoreUnavailable,
+)
 from coordinator.models.workflow import CALLED
 from coordinator.scope import Scope
 from coordinator.storage import digests
@@ -51,9 +67,11 @@ gRPC and for DTM's Java client, the wait is renewed as long as the transaction a
 JAVA_FIELD: Final = "subType"
 """Only DTM's Java client sends this field. It raises the same exception for 425 as for a rollback."""
 JAVA_WAIT_S: Final = 50.0
-"""That client times out after 60 s. After a response with Retry-After, it repeats its request four times."""
+"""DTM's Java client times out after 60 s. After a response with Retry-After, it repeats its request four
+times."""
 WAITS_MAX: Final = 5_000
-"""Responses that wait at one node. A further one says at once that its transaction is still running."""
+"""The most responses that wait at one node. A further one says at once that its transaction is still
+running."""
 WAIT_SHARE: Final = 0.8
 """The share of a shorter `request_timeout` that a response may take. The Go client also uses that setting as
 its own timeout."""
@@ -65,6 +83,13 @@ Operation: TypeAlias = Callable[[Fields, Request], Awaitable[dict[str, Any]]]
 """Carries out a request with these parameters, and returns further fields of the response."""
 
 _STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}
+
+_NO_JSON: Final = -32700
+_NO_REQUEST: Final = -32600
+_NO_METHOD: Final = -32601
+_OTHER_ERROR: Final = -32603
+_JSON_RPC_CODES: Final = {409: -32901, 425: -32902}
+"""Codes for errors that have their own status in DTM's HTTP API."""
 
 
 class Transactions:
@@ -178,7 +203,7 @@ class Transactions:
         return steps
 
     async def _wait_for_java(self, transaction: Transaction, spent_s: float) -> None:
-        """Like `_wait`, but keep the client waiting for as long as it can while the transaction advances."""
+        """Wait for the outcome for as long as DTM's Java client allows, while the transaction advances."""
         try:
             await self._wait(WaitLimit(JAVA_WAIT_S - spent_s), transaction, spent_s)
         except Ongoing as error:
@@ -345,3 +370,72 @@ def _decoded(fields: Fields, name: str) -> str:
         return b64decode(fields.text(name), validate=True).decode("utf-8", "surrogateescape")
     except ValueError:
         raise BadRequest(f"{fields.path(name)} must be Base64") from None
+
+
+class JsonRpc:
+    """DTM's API over JSON-RPC 2.0. The HTTP status is always 200, and errors are in the body, as with DTM."""
+
+    def __init__(self, operations: Mapping[str, Operation], ack_barrier: AckBarrier) -> None:
+        self._ack_barrier = ack_barrier
+        self._operations = operations
+
+    def routes(self) -> list[Route]:
+        return [Route("POST", acks.JSON_RPC, Role.SUBMIT, Rule.IN_HANDLER, self.handle)]
+
+    async def handle(self, request: Request) -> Response:
+        try:
+            call = bodies.read_body(request)
+        except BadRequest as error:
+            return _rpc_error("", _NO_JSON, str(error))
+        try:
+            call_id, method = call.text("id"), call.text("method")
+            if not call_id or call.text("jsonrpc") != "2.0":
+                raise BadRequest('jsonrpc must be "2.0", and id a string that is not empty')
+            params = Fields(call.mapping("params"), "params")
+        except BadRequest as error:
+            return _rpc_error("", _NO_REQUEST, str(error))
+        if method == "newGid":
+            return _rpc_result(call_id, {"gid": new_gid()})
+        if method not in self._operations:
+            return _rpc_error(call_id, _NO_METHOD, f"there is no method {method!r}")
+        try:
+            return await self._carry_out(call_id, self._operations[method], params, request)
+        except CoordinatorError as error:
+            if isinstance(error, Denied):
+                request.denial = error
+            return _rpc_refusal(call_id, error)
+
+    async def _carry_out(
+        self, call_id: str, operation: Operation, params: Fields, request: Request
+    ) -> Response:
+        result: dict[str, object] = {}
+        failure: CoordinatorError | None = None
+        try:
+            fields = await operation(params, request)
+            if warnings := [*misspelt_fields(params), *fields.get("warnings", ())]:
+                result["warnings"] = warnings
+        except (Ongoing, AlreadyDecided) as error:
+            failure = error
+        ack = await self._ack_barrier()
+        if ack is not None and not (ack.allows_success or isinstance(failure, AlreadyDecided)):
+            failure = await acks.unmet(ack, request)
+        response = (
+            _rpc_refusal(call_id, failure)
+            if failure
+            else _rpc_result(call_id, result | acks.describe(ack) or None)
+        )
+        return response if ack is None else replace(response, headers=acks.headers(ack))
+
+
+def _rpc_result(call_id: str, result: object) -> Response:
+    return dtm_answer({"jsonrpc": "2.0", "id": call_id, "error": None, "result": result})
+
+
+def _rpc_refusal(call_id: str, error: CoordinatorError) -> Response:
+    response = _rpc_error(call_id, _JSON_RPC_CODES.get(status_of(error), _OTHER_ERROR), str(error))
+    return replace(response, is_last=isinstance(error, StoreUnavailable))
+
+
+def _rpc_error(call_id: str, code: int, message: str) -> Response:
+    error = {"code": code, "message": message}
+    return dtm_answer({"jsonrpc": "2.0", "id": call_id, "error": error, "result": None})

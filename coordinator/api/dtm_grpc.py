@@ -24,11 +24,11 @@ from google.protobuf.message import DecodeError, Message
 
 import ngrpc
 from coordinator.api.answers import ID_TAKEN, InternalError, TooLarge, status_of
+from coordinator.api.app import BODIES_BYTES_MAX, CONNECTIONS_MAX, Server
 from coordinator.api.bodies import REQUEST_BYTES_MAX
 from coordinator.api.dtm import BASE
 from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Handler, Request, Response, WaitLimit
-from coordinator.api.server import BODIES_BYTES_MAX, CONNECTIONS_MAX, Server
 from coordinator.errors import (
     AlreadyDecided,
     BadRequest,

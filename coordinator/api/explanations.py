@@ -7,21 +7,21 @@ This is the only place that decides these. The web page and `quorumlog tx` prese
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.api.step_states import SKIPPED, SKIPPED_OR_DONE, Step
 from coordinator.attention.alerts import failing_step
 from coordinator.coordinator import why_irreversible
 from coordinator.models import MODELS
+from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
 from coordinator.participants.reports import Participant
 from coordinator.participants.target import address_of
 from coordinator.runtime import State
 from coordinator.storage.workflows import RunState
-from coordinator.transaction import CallKey, CallStatus, Result, Status, Transaction
+from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, Transaction
 from coordinator.workflows.responses import Location
 from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, WENT_ON
 from quorumlog._protocol.redaction import redact_url
@@ -36,6 +36,18 @@ _ROLLED_BACK: Final = {
     "xa": "every database has rolled back",
     "msg": "its initiator decided against it, and nothing was sent",
 }
+
+COMPENSATIONS: Final = ("compensate", "cancel", "rollback")
+"""The operations that roll a step back. All others go forward."""
+
+SKIPPED: Final = "skipped"
+DONE_BY_HAND: Final = "done by hand"
+SKIPPED_OR_DONE: Final = "skipped or done by hand"
+"""Only the timeline tells the two apart for some operations, and it does not keep all entries."""
+
+_REPAIRS: Final = {"skip": SKIPPED, "done": DONE_BY_HAND}
+_FIRST_PHASE: Final = {"tcc": "reserved", "xa": "prepared, with its locks"}
+"""What a branch has done before the decision."""
 
 
 class Next(NamedTuple):
@@ -59,7 +71,7 @@ class Situation(NamedTuple):
     participant: Participant | None
     """The one for which it waits."""
     location: Location | None
-    obstacle: str
+    obstacle: str | None
     now: int
     """The time of the coordinator's clock."""
     to_unix_ms: Callable[[int], int]
@@ -68,17 +80,17 @@ class Situation(NamedTuple):
         return self.to_unix_ms(at) if at < NEVER else 0
 
     def has_reason(self, *reasons: str) -> bool:
-        """A reason that a worker has reported may follow one of the coordinator's own."""
+        """Return whether the stored reason for attention, which may join several, has one of these."""
         return any(reason in self.attention for reason in reasons)
 
 
-def obstacle(state: State) -> str:
-    """Say what blocks all transactions; "" if nothing does."""
+def obstacle(state: State) -> str | None:
+    """Return what blocks all transactions; None if nothing does."""
     if state.is_paused:
         return "the coordinator is paused after a restore, until `quorumlog tx resume`"
     if not state.executor[0] and state.unfinished:
         return "no node executes transactions now; one takes over when the cluster has a leader"
-    return ""
+    return None
 
 
 # --- what has happened --------------------------------------------------------------------------------------
@@ -119,10 +131,10 @@ def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
     return f"{done} of {len(own)} steps done"
 
 
-def committed(transaction: Transaction) -> str:
-    """Say what a rollback or a stop leaves; "" if there is neither."""
+def committed(transaction: Transaction) -> str | None:
+    """Describe the work that a rollback or a stop leaves; None if there was neither."""
     if transaction.status not in (Status.ABORTING, Status.FAILED):
-        return ""
+        return None
     if transaction.may_be_committed:
         return "some work may be committed: do not repeat it under a new id"
     return "nothing: it is safe to repeat the work under a new id"
@@ -134,14 +146,14 @@ def failing_call(transaction: Transaction, calls: Sequence[CallKey]) -> CallKey 
     return max(failing, key=lambda key: transaction.call(key).failures, default=None)
 
 
-def why_no_rollback(situation: Situation) -> str:
-    """Say why an operator's rollback would change nothing; "" if it would."""
+def why_no_rollback(situation: Situation) -> str | None:
+    """Return why an operator's rollback would change nothing; None if it would."""
     transaction, location = situation.transaction, situation.location
     if transaction.status.is_final:
         return "it has ended already"
     if transaction.status is Status.ABORTING:
         return "it is being rolled back already"
-    why = "it is past its point of no return" if location and location.is_irreversible else ""
+    why = "it is past its point of no return" if location and location.is_irreversible else None
     why = why or why_irreversible(transaction)
     return why and f"it cannot be rolled back: {why}"
 
@@ -215,7 +227,7 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
 def _next_without_call(situation: Situation) -> Next:
     transaction = situation.transaction
     deadline = situation.unix_ms(MODELS[transaction.model].deadline(transaction, situation.now) or 0)
-    if transaction.model == "workflow":  # it uses a DTM client, since ours would have whereabouts
+    if transaction.model == "workflow":  # it uses a DTM client, since ours would have a location
         return Next("runs in its service" + (", which is called back" if deadline else ""), deadline)
     if transaction.status is Status.PREPARED:
         otherwise = "asks it" if transaction.model == "msg" else "times out"
@@ -252,7 +264,8 @@ def _next_of_workflow(situation: Situation, location: Location) -> str:
 
 
 def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> Advice:
-    """`expected` is the event or message for which a workflow waits, such as "event approval"; or ""."""
+    """Return who has to act, and how. `expected` is the event or message for which a workflow waits, such as
+    "event approval"; or ""."""
     transaction, participant = situation.transaction, situation.participant
     if transaction.status.is_final:
         return Advice("nobody")
@@ -311,11 +324,130 @@ def _advice_on_workflow(situation: Situation, location: Location, expected: str)
             f"whoever sends the {expected}" if expected else "nobody: the service continues by itself"
         )
     step = failing_step(situation.attention)
+    if step is None:
+        return Advice(owner)
     if address := address_of(step.replace("***@", "")):
         return _repair(address)
-    if not step:
-        return Advice(owner)
     return Advice(
         f"whoever can repair the step {step}",
         f"Find the cause in the errors of {step}: its code, or something that it calls. {_THEN_RETRY}",
     )
+
+
+class Step(NamedTuple):
+    """A call of a transaction, with its state in words."""
+
+    key: CallKey
+    url: str
+    """Without credentials. For a workflow, it is the name of the step."""
+    call: Call
+    state: str
+
+    @property
+    def is_rollback(self) -> bool:
+        return self.key.op in COMPENSATIONS
+
+
+def all_steps(transaction: Transaction, timeline: Sequence[Attempt]) -> list[Step]:
+    """Return the calls that go forward, and then the pending_compensations, beginning with the last."""
+    repairs = {entry.op for entry in timeline if not entry.branch_id}
+    keys = [CallKey(branch.branch_id, op) for branch in transaction.branches for op in branch.urls]
+    ordered = [
+        *(key for key in CHECK_BACKS if key in transaction.calls),
+        *(key for key in keys if key.op not in COMPENSATIONS),
+        *(key for key in reversed(keys) if key.op in COMPENSATIONS),
+    ]
+    return [
+        Step(
+            key,
+            redact_url(transaction.url(key)),
+            transaction.call(key),
+            _step_state(transaction, key, repairs),
+        )
+        for key in ordered
+    ]
+
+
+def _step_state(transaction: Transaction, key: CallKey, repairs: set[str]) -> str:
+    """Describe the state of a call. `repairs` are the actions of operators in the timeline, such as "skip
+    01/action"."""
+    call = transaction.call(key)
+    if call.status is CallStatus.SUCCEED:
+        recorded = (state for how, state in _REPAIRS.items() if f"{how} {key}" in repairs)
+        return next(recorded, "") or _how_ended(transaction, key)
+    if call.status is CallStatus.FAILED and call.last_result is Result.REFUSED:
+        return "refused"
+    if call.is_running and not transaction.status.is_final:
+        return "may have been called" if call.is_write_ahead else "called, no answer yet"
+    if not call.attempts:
+        return "never called" if transaction.status.is_final else "not called yet"
+    result = call.last_result or "no answer"
+    is_abandoned = transaction.status is Status.ABORTING and key.op not in COMPENSATIONS
+    if call.status is CallStatus.FAILED or transaction.status.is_final or is_abandoned:
+        return f"given up: {result}"
+    return f"{result}, {call.failures} in a row" if call.failures else str(result)
+
+
+def _how_ended(transaction: Transaction, key: CallKey) -> str:
+    """Return the state of a call that counts as done, from the traces that an operator's repair leaves."""
+    call = transaction.call(key)
+    if call.has_run:
+        return "done"
+    if not call.ended_unix_ms:
+        return "nothing to call"
+    if key.op == "action":
+        undo = transaction.call(CallKey(key.branch_id, "compensate"))
+        return SKIPPED if undo.ended_unix_ms == call.ended_unix_ms and not undo.has_run else DONE_BY_HAND
+    if call.last_result is Result.REFUSED:  # a barrier has found that the id was used before
+        return "refused"
+    return SKIPPED if key.op in COMPENSATIONS else SKIPPED_OR_DONE
+
+
+def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:
+    """Omit the calls that were not made and, as things stand, never will be, and the empty compensation of a
+    step that has none."""
+    is_rollback = transaction.status in (Status.ABORTING, Status.FAILED) and transaction.model != "msg"
+    needed = left_standing(transaction, steps)
+    branches = {step.key.branch_id for step, _ in needed}
+
+    def is_relevant(step: Step) -> bool:
+        if step.is_rollback and not step.url and transaction.model != "workflow":
+            return False
+        if step.call.attempts or step.call.status is not CallStatus.PREPARED:
+            return True
+        if not step.is_rollback:
+            return not is_rollback
+        action = transaction.call(CallKey(step.key.branch_id, "action"))
+        is_refused = transaction.model == "saga" and action.status is CallStatus.FAILED
+        return is_rollback and (step.key.branch_id in branches or is_refused)
+
+    return [*filter(is_relevant, steps)]
+
+
+def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[tuple[Step, str]]:
+    """Yield the steps that would stay uncompensated if the transaction ended now, with what each has done."""
+    ended: Mapping[str, Step] = {
+        step.key.branch_id: step
+        for step in steps
+        if step.is_rollback and step.url and step.call.status is CallStatus.SUCCEED
+    }
+    for step in steps:
+        undo = ended.get(step.key.branch_id)
+        if step.is_rollback or step.state == SKIPPED or (undo and undo.call.has_run):
+            continue
+        if step.call.status is CallStatus.SUCCEED:
+            yield step, step.state
+        elif step.call.status is CallStatus.PREPARED and step.call.attempts:
+            yield step, "called, perhaps done"
+        elif transaction.model in _FIRST_PHASE:
+            yield step, _FIRST_PHASE[transaction.model]
+
+
+def pending_compensations(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:
+    """Return the compensations that a rollback has yet to call."""
+    branches = {step.key.branch_id for step, _ in left_standing(transaction, steps)}
+    return [
+        step
+        for step in steps
+        if step.is_rollback and step.key.branch_id in branches and step.call.status is CallStatus.PREPARED
+    ]

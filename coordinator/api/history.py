@@ -31,7 +31,7 @@ STEPS_MAX: Final = 1_000
 LISTED_MAX: Final = 100
 """The most waits, children, and unreceived events and messages in a response."""
 VALUE_CHARACTERS_MAX: Final = 2_000
-"""Of a value in a list. With 1,000 steps, whole results could have 400 MB."""
+"""Values in a list of steps are truncated to this. With 1,000 steps, whole results could have 400 MB."""
 _TIME_MS_MAX: Final = 253_402_300_799_000
 """The end of the year 9999."""
 _FRAME: Final = re.compile(r'^[ |]*File "[^"\n]*", line [0-9]+, in \S+$', re.MULTILINE)
@@ -68,14 +68,14 @@ class HistoryRoutes:
                 "children_total": len(children),
                 "unreceived": [*map(view.delivery, found.history.unreceived[:LISTED_MAX])],
                 "unreceived_total": len(found.history.unreceived),
-                "steps": [view.step(step, is_whole=bool(step_id)) for step in steps[offset : offset + limit]],
+                "steps": [view.step(step, in_full=bool(step_id)) for step in steps[offset : offset + limit]],
                 "steps_offset": offset,
                 "steps_total": len(steps),
             }
         )
 
     async def _link(self, gid: str, scope: Scope) -> Json:
-        """Of a workflow that the token does not reach, only the id is shown."""
+        """Describe a parent or a child. One outside the token's scope shows only its id."""
         other = await peek(self._coordinator.workflows, gid)
         if other is None or not scope.reaches(other.service):
             return {"gid": gid, "function": None, "status": None, "shown_status": None}
@@ -108,8 +108,8 @@ class _View:
             "status": transaction.status.value,
             "service": transaction.service or None,
             "function": found.function or None,
-            "worker": (location and location.process) or None,
-            "host": (location and location.host) or None,
+            "worker": location.process if location and location.process else None,
+            "host": location.host if location and location.host else None,
             "generation": found.generation,
             "values_hidden": found.is_hidden,
             "arguments": self._value(found.arguments),
@@ -119,7 +119,7 @@ class _View:
         }
 
     def waits(self, location: Location | None, running_children: Sequence[str]) -> Iterator[Json]:
-        """Yield what keeps an unfinished workflow from going on."""
+        """Yield what an unfinished workflow is waiting for."""
         if location is None:
             return
         if location.waits_for == "operator":
@@ -140,9 +140,9 @@ class _View:
                 yield _wait("step", redact(step.name), step.key)
         yield from (_wait("child", child) for child in running_children)
 
-    def step(self, step: Step, *, is_whole: bool) -> Json:
+    def step(self, step: Step, *, in_full: bool) -> Json:
         result, is_action = self._value(step.result), step.key.op == "action"
-        is_cut = not is_whole and len(result or "") > VALUE_CHARACTERS_MAX
+        is_truncated = not in_full and len(result or "") > VALUE_CHARACTERS_MAX
         return {
             "id": step.key.branch_id,
             "op": step.key.op,
@@ -154,8 +154,8 @@ class _View:
             "until": _time(step.until),
             "worker": step.worker or None,
             "attempts": step.attempt_count,
-            "result": result[:VALUE_CHARACTERS_MAX] if result and is_cut else result,
-            "truncated": is_cut,
+            "result": result[:VALUE_CHARACTERS_MAX] if result and is_truncated else result,
+            "truncated": is_truncated,
             "reason": self._text(step.reason),
             "undo": redact(step.undo) or None,
             "undone": is_action and step.key.branch_id in self._undone,
@@ -192,7 +192,7 @@ class _View:
         return None if self._found.is_hidden or not text else redact(text, self._secrets)
 
     def _traceback(self, text: str) -> str | None:
-        """Its messages and its lines of code may hold values, but the places of its calls do not."""
+        """Return a redacted traceback. If values are hidden, keep only the file and line of each frame."""
         shown = "\n".join(_FRAME.findall(text)) if self._found.is_hidden else text
         return redact(shown) or None
 

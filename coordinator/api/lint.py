@@ -173,10 +173,10 @@ def _warnings(fields: Fields, known: frozenset[str]) -> list[str]:
 
 
 @lru_cache(maxsize=1_024)
-def _likely_field(name: str, known: frozenset[str]) -> str:
-    """Return the known field that an unknown one resembles; "" if none."""
+def _likely_field(name: str, known: frozenset[str]) -> str | None:
+    """Return the known field that an unknown one resembles; None if none."""
     [nearest] = get_close_matches(name.lower(), known | _IGNORED, n=1, cutoff=SIMILARITY_MIN) or [""]
-    return nearest if nearest in known else ""
+    return nearest if nearest in known else None
 
 
 def with_spelling_check(route: Route) -> Route:

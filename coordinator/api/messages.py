@@ -17,8 +17,8 @@ from ngrpc.http_server.messages import Response as Response
 
 
 class WaitLimit:
-    """How long a request may wait: for `limit_s` if that is given, and until `end` is called, because its
-    client has left or the server stops."""
+    """Limits how long a request may wait for a result: for `limit_s` if that is given, and until `end` is
+    called, because its client has left or the server stops."""
 
     def __init__(self, limit_s: float | None = None) -> None:
         self._limit_s = limit_s
@@ -32,7 +32,7 @@ class WaitLimit:
 
     @asynccontextmanager
     async def cancel_scope(self) -> AsyncIterator[None]:
-        """Cancel the block when the patience ends. The code after the block then goes on."""
+        """Cancel the block when the limit is reached. The code after the block then goes on."""
         with suppress(TimeoutError):
             async with asyncio.timeout(0 if self._has_ended else self._limit_s) as self._timeout:
                 try:

@@ -21,7 +21,8 @@ _UNIX_SECONDS: Final = re.compile(r"(?!(?:19|20)([0-9]{2}){1,3}$)[0-9]{1,11}(\.[
 
 
 class Params:
-    """The parameters. An empty one counts as missing, because forms send their empty fields."""
+    """The query parameters of a request. An empty one counts as missing, because forms send their empty
+    fields."""
 
     __slots__ = ("_values",)
 

@@ -15,20 +15,20 @@ from coordinator.errors import CoordinatorError, Forbidden, NotFound
 
 
 class Rule(Enum):
-    """What a request concerns, and so whether a bound token may send it.
+    """What a request concerns, and so whether a token that is bound to a service may send it.
 
     Every route names its rule. Most rules are enforced here, before the handler runs, so the handler needs no
     check of its own. They cost nothing for a token that is not bound.
     """
 
     NO_SERVICE = auto()
-    """It touches nothing that belongs to a service."""
+    """The request touches nothing that belongs to a service."""
     WHOLE_CLUSTER = auto()
-    """It concerns all services. A bound token is refused."""
+    """The request concerns all services. A bound token is refused."""
     GID_IN_PATH = auto()
-    """It concerns an existing transaction, which must belong to the token's service."""
+    """The request concerns an existing transaction, which must belong to the token's service."""
     GID_IN_BODY = auto()
-    """The same, with the id in the field `gid`."""
+    """Like `GID_IN_PATH`, with the id in the field `gid`."""
     SERVICE_IN_BODY = auto()
     """The field `service` must name the token's service. The handler must touch only keys of that service,
     or get its workflow from `Workflows.of_service`."""

@@ -65,6 +65,7 @@ class V1:
                 for how in REPAIRS
             ),
             *self._actions.routes(),
+            Route("POST", "/v1/purge", operate, Rule.IN_HANDLER, self.purge),
             Route("GET", "/v1/export", read, Rule.IN_HANDLER, self.export),
             Route("GET", "/v1/status", read, Rule.IN_HANDLER, self.status),
             Route("GET", "/v1/ready", None, Rule.NO_SERVICE, self.ready),
@@ -134,6 +135,31 @@ class V1:
             return await self._changed(gid, request.scope)
 
         return repair
+
+    async def purge(self, request: Request) -> Response:
+        """Remove one page of finished transactions before their retention ends, and keep their ids."""
+        params = Params(request, ("id", *PURGE_FILTERS, "finished_before", "limit", "cursor", "dry_run"))
+        query = read_query(params, request.scope, limit=PURGE_PAGE_MAX, limit_max=PURGE_PAGE_MAX)
+        if bool(query.gids) == any(map(params.text, PURGE_FILTERS)):
+            raise BadRequest(f"give either ids, or some of the filters {', '.join(PURGE_FILTERS)}")
+        if len(query.gids) > PURGE_PAGE_MAX:
+            raise BadRequest(f"give at most {PAGE_MAX} ids")
+        if query.status is not None and not query.status.is_final:
+            raise BadRequest(f"only finished transactions can be purged: status cannot be {query.status}")
+        for name in ("until", "finished_before"):
+            if params.text(name) and params.time_unix_ms(name) <= 0:  # 0 would stand for no limit
+                raise BadRequest(f"{name} must be later than 1970")
+        before_ms = params.time_unix_ms("finished_before") or self._coordinator.now_unix_ms() + 1
+        query = replace(query, finished_before_unix_ms=before_ms, is_bounded=True)
+        purge = await self._coordinator.purge(query, is_dry_run=params.flag("dry_run"))
+        return answer(
+            {
+                "purged": purge.purged,
+                "kept": purge.kept,
+                "finished_before": views.rfc3339(before_ms),
+                "next_cursor": purge.next_cursor,
+            }
+        )
 
     async def export(self, request: Request) -> Response:
         """Send each transaction as a line of JSON, as soon as it is found."""
@@ -211,7 +237,8 @@ def _reason(request: Request) -> str:
 
 
 def cluster_route(observe: Observer | None) -> Route:
-    """A token that is bound to a service may ask too: an outage of the cluster is one of its service."""
+    """Return the route that shows the cluster. It admits bound tokens too: an outage affects every
+    service."""
 
     async def show(request: Request) -> Response:
         Params(request, ())
@@ -220,35 +247,3 @@ def cluster_route(observe: Observer | None) -> Route:
         return answer(asdict(await observe()))
 
     return Route("GET", "/v1/cluster", Role.READ, Rule.NO_SERVICE, show)
-
-
-class Purges:
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
-
-    def routes(self) -> list[Route]:
-        return [Route("POST", "/v1/purge", Role.OPERATE, Rule.IN_HANDLER, self.purge)]
-
-    async def purge(self, request: Request) -> Response:
-        params = Params(request, ("id", *PURGE_FILTERS, "finished_before", "limit", "cursor", "dry_run"))
-        query = read_query(params, request.scope, limit=PURGE_PAGE_MAX, limit_max=PURGE_PAGE_MAX)
-        if bool(query.gids) == any(map(params.text, PURGE_FILTERS)):
-            raise BadRequest(f"give either ids, or some of the filters {', '.join(PURGE_FILTERS)}")
-        if len(query.gids) > PURGE_PAGE_MAX:
-            raise BadRequest(f"give at most {PAGE_MAX} ids")
-        if query.status is not None and not query.status.is_final:
-            raise BadRequest(f"only finished transactions can be purged: status cannot be {query.status}")
-        for name in ("until", "finished_before"):
-            if params.text(name) and params.time_unix_ms(name) <= 0:  # 0 would stand for no limit
-                raise BadRequest(f"{name} must be later than 1970")
-        before_ms = params.time_unix_ms("finished_before") or self._coordinator.now_unix_ms() + 1
-        query = replace(query, finished_before_unix_ms=before_ms, is_bounded=True)
-        purge = await self._coordinator.purge(query, is_dry_run=params.flag("dry_run"))
-        return answer(
-            {
-                "purged": purge.purged,
-                "kept": purge.kept,
-                "finished_before": views.rfc3339(before_ms),
-                "next_cursor": purge.next_cursor,
-            }
-        )

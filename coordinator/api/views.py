@@ -13,9 +13,9 @@ from base64 import b64encode
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
-from coordinator.api import explanations, step_states
+from coordinator.api import explanations
 from coordinator.api.explanations import Situation
 from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
@@ -26,7 +26,6 @@ from coordinator.scope import Scope
 from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
-from coordinator.workflows.responses import Location
 from quorumlog._protocol.payloads import Payload, as_bytes, as_text
 from quorumlog._protocol.redaction import MASK, redact, redact_url
 
@@ -34,22 +33,6 @@ Json: TypeAlias = dict[str, object]
 
 HIDDEN_REASON: Final = "its last calls have failed"
 """Replaces the last error of a participant, which may be its response to another service."""
-
-
-class Context(Protocol):
-    """What `Coordinator` knows about a transaction beyond its state."""
-
-    def unix_ms(self, at: int) -> int: ...
-
-    def now(self) -> int: ...
-
-    def state(self) -> State: ...
-
-    def attention(self, transaction: Transaction) -> str: ...
-
-    def waits_for(self, transaction: Transaction) -> Participant | None: ...
-
-    def location(self, transaction: Transaction) -> Location | None: ...
 
 
 def rfc3339(unix_ms: int) -> str | None:
@@ -201,7 +184,7 @@ def _summary(situation: Situation, context: Context) -> Json:
         "rollback_reason": transaction.redact(transaction.rollback_reason),
         "stopped": transaction.is_stopped,
         "may_be_committed": transaction.may_be_committed,
-        "irreversible": "" if transaction.status.is_final else why_irreversible(transaction),
+        "irreversible": "" if transaction.status.is_final else why_irreversible(transaction) or "",
         "attempts": transaction.attempts,
         "next_attempt": rfc3339(context.unix_ms(transaction.due if has_due else 0)),
     }
@@ -219,17 +202,18 @@ def _explanation(situation: Situation, awaited: Sequence[CallKey], expected: str
         "next": event.text,
         "next_time": rfc3339(event.unix_ms),
         **explanations.advice(situation, awaited, expected)._asdict(),
-        "committed": explanations.committed(transaction),
-        "no_rollback": explanations.why_no_rollback(situation),
+        "committed": explanations.committed(transaction) or "",
+        "no_rollback": explanations.why_no_rollback(situation) or "",
     }
 
 
 def _explained_steps(
     situation: Situation, with_calls: Transaction, timeline: Sequence[Attempt], waiting: Collection[CallKey]
 ) -> Json:
-    """`waiting` are the calls that an operator can repair."""
+    """Return the progress and the steps of a transaction. `waiting` are the calls that an operator can
+    repair."""
 
-    def view(step: step_states.Step, state: str = "") -> Json:
+    def view(step: explanations.Step, state: str = "") -> Json:
         return {
             "name": str(step.key),
             "state": state or step.state,
@@ -238,13 +222,13 @@ def _explained_steps(
             "can_repair": step.key in waiting and step.call.was_made and not step.call.is_running,
         }
 
-    steps = step_states.all_steps(with_calls, timeline)
-    relevant = step_states.relevant(with_calls, steps)
+    steps = explanations.all_steps(with_calls, timeline)
+    relevant = explanations.relevant_steps(with_calls, steps)
     return {
         "progress": explanations.progress(situation, relevant),
         "steps": [*map(view, relevant)],
-        "compensations": [*map(view, step_states.compensations(with_calls, steps))],
-        "left_standing": [view(*each) for each in step_states.left_standing(with_calls, steps)],
+        "compensations": [*map(view, explanations.pending_compensations(with_calls, steps))],
+        "left_standing": [view(*each) for each in explanations.left_standing(with_calls, steps)],
     }
 
 
@@ -298,7 +282,7 @@ def details(
 
 
 def _request(transaction: Transaction) -> Json:
-    """Return how the initiator has asked for a transaction, beyond its calls."""
+    """Return the fields of the initiator's request other than its calls."""
     return {
         "custom_data": transaction.custom_data,
         "concurrent": transaction.options.concurrent,
@@ -324,13 +308,14 @@ def _attempt(attempt: Attempt, secrets: list[str]) -> Json:
 
 
 def state(state: State, version: str, unreadable: Mapping[str, str]) -> Json:
-    """`unreadable` has the keys of damaged records, with their problems."""
+    """Return the coordinator's state as JSON. `unreadable` has the keys of damaged records, with their
+    problems."""
     name, epoch = state.executor
     return {
         "node": state.node,
         "version": version,
         "is_paused": state.is_paused,
-        "obstacle": explanations.obstacle(state),
+        "obstacle": explanations.obstacle(state) or "",
         "executor": {"node": name, "epoch": epoch} if name else None,
         "executors": [*state.executors],
         "unfinished": state.unfinished,
@@ -355,7 +340,7 @@ def _participant(participant: Participant) -> Json:
 
 
 class ServiceView:
-    """Implements `coordinator.api.views.Context`."""
+    """The coordinator's shared state as a token that is bound to a service may see it."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -388,3 +373,7 @@ class ServiceView:
                 awaited[participant.address] = participant
         state = self._coordinator.state()
         return replace(state, unfinished=unfinished, attention=attention, participants=(*awaited.values(),))
+
+
+Context: TypeAlias = Coordinator | ServiceView
+"""The source of what is known about a transaction beyond its state."""

@@ -1,10 +1,11 @@
-"""The endpoints with which any program starts a workflow, sends it an event or a message, or cancels it."""
+"""The endpoints with which programs and operators start, signal, cancel, repair and count workflows."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from hashlib import sha256
+from itertools import islice
 from typing import Any, Final
 
 from coordinator.api import bodies
@@ -14,6 +15,7 @@ from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route, Rule
+from coordinator.api.views import Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.errors import BadRequest, Conflict, Forbidden, IdTaken, NotFound
 from coordinator.scope import Scope
@@ -22,6 +24,7 @@ from coordinator.storage.digests import DIGEST_CHARACTERS
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator
 from coordinator.workflows.actions import Actions
+from coordinator.workflows.census import Census, FunctionLoad, LiveWorker
 from coordinator.workflows.requests import Start, Worker
 from coordinator.workflows.responses import Taken
 from quorumlog._protocol import fingerprints, holds, starts
@@ -42,6 +45,10 @@ from quorumlog._text.files import decoded
 
 _NO_WORKER: Final = "\n"
 """No worker can have this id, so a start with it claims nothing."""
+
+CENSUS_LIMIT: Final = 1_000
+CENSUS_LIMIT_MAX: Final = 10_000
+"""The default and the largest `limit`."""
 
 
 class Workflows:
@@ -136,12 +143,12 @@ class Workflows:
         return gid
 
 
-def _bound_service(request: Request) -> str:
-    """Return the service to which the token is bound, or "". Raises Forbidden if the body names another."""
+def _bound_service(request: Request) -> str | None:
+    """Return the service to which the token is bound, if any. Raises Forbidden if the body names another."""
     own = request.scope.service
     if own and bodies.read_body(request).text("service") not in ("", own):
         raise Forbidden(f"the token is bound to the service {own}")
-    return own
+    return own or None
 
 
 def read_start(body: Fields, service: str) -> Start:
@@ -170,12 +177,12 @@ class WorkflowActions:
     """
 
     def __init__(self, coordinator: Coordinator, show: Callable[[str, Scope], Awaitable[Response]]) -> None:
-        """`show` returns a transaction after an action on it."""
+        """Respond to each action with `show`, which renders the changed transaction."""
         self._coordinator = coordinator
         self._show = show
 
     def routes(self) -> list[Route]:
-        """`complete` has no route of its own: it shares `done` with the other transactions."""
+        """Return the routes. `complete` has none of its own: it shares `done` with the other transactions."""
         handlers = {"send": self.send, "rerun": self.rerun, "release": self.release, "accept": self.accept}
         return [
             Route("POST", f"/v1/transactions/{{gid}}/{name}", Role.OPERATE, Rule.GID_IN_PATH, handler)
@@ -244,3 +251,71 @@ def _read_value(request: Request) -> str:
         return "null"
     parse(request.body, "the body")
     return decoded(request.body).lstrip("\ufeff").strip()
+
+
+class CensusRoutes:
+    """Lists the live workers and the workflow functions. It answers from this node's memory, and so also
+    without a majority."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("GET", "/v1/workers", Role.READ, Rule.IN_HANDLER, self.workers),
+            Route("GET", "/v1/functions", Role.READ, Rule.IN_HANDLER, self.functions),
+        ]
+
+    async def workers(self, request: Request) -> Response:
+        params = Params(request, ("service", "function", "limit"))
+        function, now_ms = params.text("function"), self._coordinator.workflows.deps.unix_ms()
+        found = (
+            worker_view(each, now_ms)
+            for census in self._services(request, params)
+            for each in census.workers()
+            if not function or each.functions is None or function in each.functions
+        )
+        return _listing("workers", found, params)
+
+    async def functions(self, request: Request) -> Response:
+        params = Params(request, ("service", "unserved", "limit"))
+        only_unserved = params.flag("unserved")
+        found = (
+            function_view(each)
+            for census in self._services(request, params)
+            for each in census.functions()
+            if each.is_unserved or not only_unserved
+        )
+        return _listing("functions", found, params)
+
+    def _services(self, request: Request, params: Params) -> Iterator[Census]:
+        return self._coordinator.workflows.census(request.scope, params.text("service"))
+
+
+def _listing(name: str, found: Iterator[Json], params: Params) -> Response:
+    listed = [*islice(found, params.limit(CENSUS_LIMIT, CENSUS_LIMIT_MAX))]
+    return answer({name: listed, "more": next(found, None) is not None})
+
+
+def worker_view(worker: LiveWorker, now_unix_ms: int) -> Json:
+    return {
+        "service": worker.service,
+        "id": worker.id,
+        "host": worker.host,
+        "functions": worker.functions,
+        "running": worker.running,
+        "last_heartbeat": rfc3339(now_unix_ms - round(worker.silent_s * 1000)),
+    }
+
+
+def function_view(load: FunctionLoad) -> Json:
+    return {
+        "service": load.service,
+        "function": load.function,
+        "workers": load.workers,
+        "unserved": load.is_unserved,
+        **{state.value: number for state, number in load.workflows.items()},
+        "schedules": load.schedules,
+        "at_once": load.at_once,
+        "per_minute": load.per_minute,
+    }

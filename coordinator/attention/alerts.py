@@ -1,7 +1,7 @@
 """Notifies recipients of transactions that need attention: once per cause, escalating if the cause persists.
 
 Thousands of transactions may wait for the same participant, so they are grouped by cause
-(`causes.py`). For each cause, the store records when it was first seen and who has been notified.
+(`cause_of`). For each cause, the store records when it was first seen and who has been notified.
 Delivery is at least once:
 
     the executor dies                      what happens
@@ -85,7 +85,7 @@ class Notice:
 
 
 class Undelivered(NamedTuple):
-    """What a recipient that did not take a notice asks of its sender."""
+    """A failed delivery, with the backoff that the recipient has asked for."""
 
     is_overloaded: bool = False
     """Whether its other notices should wait for the backoff, too."""
@@ -100,7 +100,7 @@ class _Backoff(NamedTuple):
 
 
 class TransactionSource(Protocol):
-    """What this needs from `Coordinator`."""
+    """The part of `Coordinator` that alerts use."""
 
     @property
     def is_primary(self) -> bool: ...
@@ -135,7 +135,7 @@ class Alerts:
         self._pass_ms = self._complete_pass_ms = 0
         """When the current pass over all transactions began, and when the last complete pass began."""
         self._backoffs: dict[tuple[str, Recipient], _Backoff] = {}
-        """Of the notices that were not delivered, by cause and recipient."""
+        """The backoffs of the notices that were not delivered, by cause and recipient."""
         self._paused_until_s: dict[Recipient, float] = {}
 
     async def run(self) -> None:
@@ -256,24 +256,24 @@ def cause_of(transaction: Transaction, participant: Participant | None) -> str:
     return route_of(transaction.url(key))
 
 
-def workflow_failure(transaction: Transaction) -> str:
-    """Return how a workflow fails, without any of its values; "" for anything else."""
+def workflow_failure(transaction: Transaction) -> str | None:
+    """Return how a workflow fails, without any of its values; None for anything else."""
     call = call_of(transaction)
     if call is None or not transaction.last_error:
-        return ""
+        return None
     return f"workflow {call.function} of {call.service}: {_summary(transaction.last_error)}"
 
 
-def failing_step(report: str) -> str:
-    """Return the name or the URL of the step that a worker reports as failing; "" if it reports none."""
+def failing_step(report: str) -> str | None:
+    """Return the name or the URL of the step that a worker reports as failing; None if it reports none."""
     failing = _FAILING_STEP.match(report)
-    return redact(failing["step"]) if failing else ""
+    return redact(failing["step"]) if failing else None
 
 
 def _summary(report: str) -> str:
     """Return the part of a report that is the same for all workflows that fail in the same way."""
     if failing := _FAILING_STEP.match(report):
-        step = failing_step(report)
+        step = redact(failing["step"])
         summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"
     else:
         clause = _FIRST_CLAUSE.match(report)

@@ -74,7 +74,7 @@ class Attention:
     def __init__(
         self, kv: KV, timers: TimerQueue, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
     ) -> None:
-        """`why` returns why a transaction needs attention now; "" if it does not."""
+        """Judge transactions with `why`, which returns the reason for attention as the API shows it."""
         self._kv = kv
         self._timers = timers
         self._unix_ms = unix_ms
@@ -85,7 +85,7 @@ class Attention:
         """The transactions that a long-failing participant blocks: each id with the key that it would have in
         the index."""
         self._blocked_keys: list[str] = []
-        """The same keys in order."""
+        """The values of `_blocked`, sorted."""
         self._failing_since: dict[str, int] = {}
         """The failing addresses and routes, with the Unix time of their first failure."""
         self._failing: set[str] = set()

@@ -45,8 +45,6 @@ class EndedAttempt(NamedTuple):
 
 
 class _Call(NamedTuple):
-    """A call in flight."""
-
     number: int
     started_unix_ms: int
     answer: asyncio.Task[Answer]
@@ -56,7 +54,7 @@ class Calls:
     """The calls in flight of one transaction."""
 
     def __init__(self, deps: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
-        """`notify` is called whenever a call has ended."""
+        """Call `notify` whenever a call has ended."""
         self._deps = deps
         self._epoch = epoch
         self._notify = notify

@@ -1,4 +1,4 @@
-"""Executes this node's transactions while it is in the registry (`coordinator.execution.membership`).
+"""Executes this node's transactions while it is in the registry (`membership.py`).
 
 A transaction has a runner only while there is something to do for it. Otherwise it waits in the timer queue.
 """
@@ -44,10 +44,11 @@ BUG_BACKOFF_MS: Final = 30_000
 
 
 class Executor:
+    """Starts a runner for each transaction of this node that is due."""
+
     def __init__(
         self, timers: TimerQueue, deps: Dependencies, membership: Membership, retention_s: int
     ) -> None:
-        """`retention_s`: how long finished transactions are kept."""
         self._loop = asyncio.get_running_loop()
         self._timers = timers
         self._deps = deps

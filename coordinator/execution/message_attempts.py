@@ -41,11 +41,11 @@ from quorumlog._protocol.refusals import ID_REUSED
 
 FURTHER_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
 ATTEMPTS_MAX: Final = 100
-"""Each write of an undecided message repeats their digests."""
+"""The most attempts of one message. Each write of an undecided message repeats their digests."""
 
 
-def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -> str:
-    """List an attempt, and return the digest with which it may commit; "" if it must not.
+def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -> str | None:
+    """Register an attempt, and return the digest with which it may commit; None if it must not.
 
     That is its own digest, unless another attempt has the same: a digest leaves timestamps out, for example.
     Only a sender that `accepts_digest` can be given another.
@@ -54,7 +54,7 @@ def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -
     digest = listed.get(request.digest)
     if digest is None:
         if len(listed) >= ATTEMPTS_MAX:
-            return ""
+            return None
         digest = request.payload_digest
         if digest in listed.values():
             digest = branch_digest(message.gid, json.dumps([digest, len(listed)]))
@@ -62,9 +62,9 @@ def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -
     if not (
         is_deliverable and message.payload_digest and (accepts_digest or digest == request.payload_digest)
     ):
-        return ""
+        return None
     message.attempt_digests, message.earlier_digest = {**listed, request.digest: digest}, ""
-    return digest
+    return digest or None
 
 
 def submit(message: Transaction, request: Transaction, committed: str) -> bool:
@@ -102,7 +102,7 @@ def needs_steps_of(message: Transaction, request: Transaction) -> bool:
 
 
 def address(request: Request) -> None:
-    """Make a check-back ask its question."""
+    """Set the digest and the fingerprint of a check-back, which select the attempt that it asks about."""
     key = CallKey(request.branch_id, request.op)
     if key in FURTHER_CHECK_BACKS:
         request.fingerprint_hash = ""

@@ -4,7 +4,7 @@
     removed      a tombstone keeps the id and the outcome for a further period, to answer late retries
     forgotten    the tombstone is deleted, and the id can be used again
 
-The primary executor does this. The steady clock (`clocks/steady_clock.py`) decides when, so a jump of a
+The primary executor does this. The steady clock (`clocks/clock.py`) decides when, so a jump of a
 wall clock removes nothing early. The wall clock only finds the candidates: the indexes are in Unix time.
 
 The index of finished transactions is ordered by creation time, and most finish soon after they are created.
@@ -70,7 +70,7 @@ class _Retention:
         self._retention_ms = retention_ms
         self._epoch = epoch
         self._scanned_until = 0
-        """All that finished before this time are removed, except those that took long."""
+        """All transactions that finished before this time are removed, except those that took long."""
         self._full_scan_at = 0.0
         """When the next full scan is due, by the event loop's clock."""
         self._reading_s = 0.0
@@ -162,7 +162,7 @@ def _expiring(prefix: str, since_ms: int, until_ms: int) -> tuple[str, str]:
 async def watch_removals(deps: Dependencies, membership: Membership, retention_s: int) -> None:
     """Wake the executors whenever a removal is overdue, until cancelled.
 
-    The primary executor removes old transactions (`coordinator.execution.retention`). But nodes register only
+    Only the primary executor removes old transactions. But nodes register only
     when there is work, and idle executors send no heartbeats. So after a restart, or the death of an idle
     primary, nobody would remove anything. Therefore every idle node looks for removals that are overdue, and
     then has the executors prove that they are alive.

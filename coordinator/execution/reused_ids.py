@@ -1,4 +1,4 @@
-"""What follows when a barrier refuses a call because another transaction has had its id (ADR 0048).
+"""Handles the calls that a barrier refuses because another transaction has had its id (ADR 0048).
 
 The refused step has done nothing. Other steps may only seem to be done: a participant that compares no
 digests takes them for duplicates. Their compensations would then undo the work of the earlier transaction.

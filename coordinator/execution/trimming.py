@@ -44,7 +44,7 @@ class Trimmer:
     def __init__(
         self, deps: Dependencies, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
     ) -> None:
-        """`is_needed` returns whether the store is full, and transactions are not paused."""
+        """Trim only while `is_needed` returns True: the store is full, and transactions are not paused."""
         self._kv = deps.kv
         self._deps = deps
         self._delete_range = delete_range

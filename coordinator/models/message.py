@@ -24,7 +24,8 @@ CHECK_BACK: Final = CallKey("00", "msg")
 CONTROL_CHECK_BACK: Final = CallKey("00-02", "msg")
 ATTEMPT_CHECK_BACK: Final = CallKey("00-03", "msg")
 CHECK_BACKS: Final = (CHECK_BACK, CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
-"""Those of a message that was prepared with different payloads (`coordinator.execution.message_attempts`)."""
+"""The check-backs of a message that was prepared with different payloads
+(`coordinator.execution.message_attempts`)."""
 REFUSABLE_OPS: Final = frozenset({CHECK_BACK.op})
 DEFAULT_TIMEOUT_S: Final = 35
 """How long the initiator has to decide before it is asked."""

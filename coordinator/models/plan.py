@@ -22,12 +22,13 @@ from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 PLANS_KEPT: Final = 64
 """Most transactions have a few steps with the same ids, so they share their plans."""
 UNTRIED_MAX: Final = 40
-"""Of the calls to one URL that could begin, `complete` holds back all but this many, so that no step looks at
-a thousand. It exceeds the slots of a route (`coordinator.participants.admission`), so it delays none."""
+"""The most untried calls to one URL that `complete` offers at a time, so that no step scans a thousand. It
+exceeds the slots of a route (`coordinator.participants.admission`), so it delays none."""
 
 
 class Plan(NamedTuple):
-    """Treat it as immutable: plans are cached, and shared between transactions."""
+    """A set of calls and their dependencies. Treat it as immutable: plans are cached, and shared between
+    transactions."""
 
     calls: dict[int, CallKey]
     """The calls by step. Each comes after those that it waits for."""

@@ -105,11 +105,11 @@ def _is_undone(transaction: Transaction, step: str) -> bool:
     return compensation.has_run or is_needless
 
 
-def _reason_to_abort(transaction: Transaction, now: int) -> str:
-    """Return why the saga must be rolled back, in the words that DTM's clients know; empty if it need not."""
+def _reason_to_abort(transaction: Transaction, now: int) -> str | None:
+    """Return why the saga must be rolled back, in the words that DTM's clients know; None if it need not."""
     options = transaction.options
     if transaction.last_error:  # only an operator may roll it back (`coordinator.execution.reused_ids`)
-        return ""
+        return None
     for key, call in transaction.unsettled_calls():
         if call.status is CallStatus.FAILED:
             return f"{key} was refused"
@@ -118,7 +118,7 @@ def _reason_to_abort(transaction: Transaction, now: int) -> str:
     timeout = deadline(transaction, now)
     if timeout is not None and now >= timeout:
         return f"Timeout after {options.timeout_to_fail_s} seconds"
-    return ""
+    return None
 
 
 def _actions(transaction: Transaction) -> Plan:

@@ -50,7 +50,8 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 
 def effects(transaction: Transaction) -> Effects:
-    """Only a journal can show what a workflow has left (`quorumlog._protocol.effects`)."""
+    """Assume that work may remain. Only a journal can show what a workflow has left
+    (`quorumlog._protocol.effects`)."""
     return Effects.POSSIBLE
 
 

@@ -74,7 +74,6 @@ class IndexRepair:
                 self.suspect(keys.gid_of(key))
 
     async def run(self) -> None:
-        """Check the suspects, until cancelled."""
         while True:
             await self._wake.wait()
             await asyncio.sleep(DELAY_S)

@@ -48,8 +48,8 @@ class _Queue:
 
 class Registrations:
     def __init__(self, store: Callable[[str, Change, Mapping[str, bytes]], Awaitable[None]]) -> None:
-        """`store` applies a change to a transaction, and writes the result together with further keys, which
-        the change may fill in."""
+        """Write with `store`, which applies a change to a transaction, and writes the result together with
+        further keys, which the change may fill in."""
         self._store = store
         self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
 

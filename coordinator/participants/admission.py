@@ -1,7 +1,7 @@
 """Admission control for calls to participants: a slow or failing participant must not delay the others.
 
-A call needs a slot at three levels: this process, the address, and the route (`routes.py`). Every address and
-every route has a circuit breaker (`circuit_breaker.py`) and a concurrency limit (`concurrency_limit.py`).
+A call needs a slot at three levels: this process, the address, and the route (`target.py`). Every address and
+every route has a circuit breaker and a concurrency limit (`circuit_breaker.py`).
 A failure to connect counts against the address. A timeout or a bad response counts against the route.
 
 The levels are bulkheads. A route may start a call only while it has fewer in flight than its address has free
@@ -11,7 +11,7 @@ others.
 A transaction whose call gets no slot joins the wait queue of that route. The queue holds only its id, and no
 task or payload. When the transaction is dequeued, a slot is reserved for it and `on_dequeue` is called; it
 then asks again. The backlog behind an open breaker drains only as fast as this process keeps up
-(`throttle.py`). Each new arrival lets one more transaction bypass that throttle, so the queue shrinks however
+(`Throttle`). Each new arrival lets one more transaction bypass that throttle, so the queue shrinks however
 busy the process is.
 
 Other executors call the same participants, and report their state twice a second (`receive_reports`). The
@@ -30,8 +30,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from coordinator.participants.circuit_breaker import FAILURE_EXPIRY_S, CircuitBreaker, Clocks
-from coordinator.participants.concurrency_limit import INITIAL_LIMIT, ConcurrencyLimit
+from coordinator.participants.circuit_breaker import (
+    FAILURE_EXPIRY_S,
+    INITIAL_LIMIT,
+    CircuitBreaker,
+    Clocks,
+    ConcurrencyLimit,
+)
 from coordinator.participants.connections import calls_max
 from coordinator.participants.protocol import Answer
 from coordinator.participants.reports import Participant
@@ -66,7 +71,7 @@ class Throttle:
     """
 
     def __init__(self, now: Callable[[], float], on_refill: Callable[[], None]) -> None:
-        """`on_refill` is called at the start of an interval if a permit was requested in the previous one."""
+        """Call `on_refill` at the start of an interval if a permit was requested in the previous one."""
         self._now = now
         self._on_refill = on_refill
         self._limit = self._left = 1
@@ -188,8 +193,8 @@ class Admission:
         jitter: Callable[[], float] = random.random,
         slots: int | None = None,
     ) -> None:
-        """`now` returns seconds, and `jitter` numbers in [0, 1). `slots` limits the calls in flight from this
-        process; the default is the size of its connection pool."""
+        """Start with no participants. `now` returns seconds, and `jitter` numbers in [0, 1). `slots` limits
+        the calls in flight from this process; the default is the size of its connection pool."""
         self._clocks = Clocks(now, unix_ms, jitter)
         self._free = calls_max() if slots is None else slots
         self._addresses: dict[str, _Address] = {}
@@ -235,7 +240,7 @@ class Admission:
         return slots
 
     def admit_one(self, gid: str, url: str) -> Slot | None:
-        """Like `admit` for a single call, with fast paths for the common cases."""
+        """Return a slot for a single call, or queue the transaction. This is the fast path of `admit`."""
         route, queued_at = self._route(url), self._queued_at.get(gid)
         if queued_at is None:
             if route.is_saturated:

@@ -66,8 +66,6 @@ class _Entry:
 
 
 class Channels:
-    """The pool of channels."""
-
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._current: dict[tuple[Origin, Address], _Entry] = {}

@@ -92,8 +92,8 @@ class Participants:
         now: Callable[[], float] = time.monotonic,
         signing_keys: Callable[[], Keys] = tuple,
     ) -> None:
-        """`tls` replaces the system's certificates for https. `now` measures the duration of calls.
-        `signing_keys` returns the current keys with which they are signed."""
+        """Configure the client. `tls` replaces the system's certificates for https. `now` measures the
+        duration of calls. `signing_keys` returns the current keys with which they are signed."""
         self._allowed = allowed
         self._services = Services(find_service)
         self._tls = tls

@@ -94,7 +94,7 @@ class Connections:
     """The connection pool. It holds at most `calls_max()` connections, and evicts idle ones to make room."""
 
     def __init__(self, tls: ssl.SSLContext | None, body_bytes_max: int) -> None:
-        """`tls` replaces the system's certificates for https."""
+        """Create an empty pool. `tls` replaces the system's certificates for https."""
         self.loop = asyncio.get_running_loop()
         self._tls = tls
         self.body_bytes_max = body_bytes_max

@@ -79,7 +79,7 @@ class Request:
     """Do not reuse an idle connection, which may be stale."""
 
     def is_post(self) -> bool:
-        """DTM's participants expect a POST for XA, although it has no payload."""
+        """Return whether to use POST. DTM's participants expect it for XA, although that has no payload."""
         return bool(self.payload) or is_json_rpc(self.protocol, self.url) or self.trans_type == "xa"
 
 
@@ -100,7 +100,7 @@ class Answer:
     retry_after_s: float = 0.0
     """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
     digest: str = ""
-    """That of the request, which tells a look-up from an ordinary call."""
+    """The digest of the request, which tells a look-up from an ordinary call."""
     was_stale: bool = False
     """A reused connection broke at once, so the request probably did not arrive. It was not sent again."""
     is_unclear: bool = False
@@ -256,7 +256,7 @@ def _unescaped(escapes: re.Match[str]) -> str:
 
 
 def classify(status: int, body: str | None, *, is_json_rpc: bool = False) -> Result:
-    """Return the meaning of an answer. `body` is None if it could not be read."""
+    """Return the result that a response stands for. `body` is None if it could not be read."""
     return RESULTS.get(_verdict(status, body, is_json_rpc), Result.BAD_ANSWER)
 
 

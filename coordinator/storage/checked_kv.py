@@ -5,10 +5,10 @@ The coordinator reads everything through `CheckedKV`, so a record that it gets h
 
     the reader asks for                  an essential record             any other
     -----------------------------------  ------------------------------  ------------------------------
-    the key, or keys of its transaction  raises Unreadable               its stand-in; else left out
-    a wider range, or all changes        its stand-in; else left out     the same
+    the key, or keys of its transaction  raises Unreadable               its fallback; else left out
+    a wider range, or all changes        its fallback; else left out     the same
 
-A stand-in has the revision of the damaged record, so the next write replaces that as usual. A change that is
+A fallback has the revision of the damaged record, so the next write replaces that as usual. A change that is
 left out arrives as a deletion. Changes below `keys.GROUP` are passed on unchecked: they are most of all
 changes, and every node would have to decode them.
 """
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 REMEMBERED_MAX: Final = 1_000
 """The most damaged records that a node remembers. If there are more, they have a common cause."""
 LOGGED_MAX: Final = 20
-"""Of those, only the first are logged, each once."""
+"""The most damaged records that a node logs, each once."""
 KEY_CHARS_MAX: Final = 2_000
 """A longer key is none of the coordinator's, and is not worth the memory."""
 
@@ -45,7 +45,7 @@ class _Damage(NamedTuple):
 
 
 class CheckedKV:
-    """Implements `coordinator.storage.kv.KV` on another implementation. Reads also raise Unreadable."""
+    """A `KV` that validates the records of another one. Reads also raise Unreadable."""
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv
@@ -69,7 +69,7 @@ class CheckedKV:
 
     async def get(self, key: str) -> Item | None:
         item = await self._kv.get(key)
-        if item is None or not (problem := schema.problem(key, item.value)):
+        if item is None or (problem := schema.problem(key, item.value)) is None:
             return item
         return await self._substitute(item, problem, is_needed=True)
 
@@ -106,7 +106,7 @@ class CheckedKV:
             if key.startswith(keys.GROUP):
                 checked.append(change)
                 continue
-            problem = schema.problem(key, value) if value is not None else ""
+            problem = schema.problem(key, value) if value is not None else None
             if problem:
                 self.remember(key, problem, revision)
             elif value is not None:
@@ -142,8 +142,8 @@ class CheckedKV:
     def _forget_repaired(self, key: str) -> None:
         """Forget the damage that a change of this key may have repaired."""
         self._forget(key)
-        if key.startswith(keys.GROUP):
-            state = keys.state_key(keys.gid_in(key))
+        if key.startswith(keys.GROUP) and (gid := keys.gid_in(key)):
+            state = keys.state_key(gid)
             if state in self._damaged and self._damaged[state].problem == schema.INCOMPLETE:
                 self._forget(state)
 
@@ -152,9 +152,9 @@ class CheckedKV:
             self.blocked -= Counter([gid])
 
 
-def _blocked_by(key: str) -> str:
-    """Return the transaction that cannot go on without a record; "" if there is none."""
-    return keys.gid_in(key) if schema.kind_of(key) else ""
+def _blocked_by(key: str) -> str | None:
+    """Return the transaction that cannot go on without a record; None if there is none."""
+    return keys.gid_in(key) if schema.kind_of(key) else None
 
 
 def incomplete(kv: KV, gid: str, revision: int) -> Unreadable:

@@ -51,7 +51,7 @@ VERSION: Final = 8
 V_PLAIN: Final = 1
 """A state that holds all its calls."""
 V_CALL_LOG: Final = 2
-"""The state of a long transaction, whose calls are stored as a log (`coordinator.storage.records`)."""
+"""The state of a long transaction, whose calls are stored as a log (`records.CallLog`)."""
 V_NEW_CALLS: Final = 3
 """An unfinished transaction with XA, `then`, or calls with a check-back, a redirect or a conflict. It may
 have a call log."""
@@ -60,7 +60,7 @@ V_WORKFLOW: Final = 4
 V_JOURNAL: Final = 5
 """An unfinished workflow with a journal (`coordinator.storage.journals`)."""
 V_CALLS: Final = 6
-"""The same, with entries of `FORMAT_CALLS`."""
+"""An unfinished workflow whose journal has entries of `FORMAT_CALLS`."""
 V_GRPC: Final = 8
 """An unfinished transaction with a gRPC method or a binary payload. It may have a call log. (7 is the version
 of packing.)"""
@@ -105,7 +105,7 @@ def decode(value: bytes) -> Any:
 def state_fields(
     transaction: Transaction, timeline: Sequence[Any], *, has_log: bool = False
 ) -> dict[str, Any]:
-    """With `has_log`, the settled calls are left out."""
+    """Return the fields of a transaction's state. With `has_log`, the settled calls are left out."""
     state: dict[str, Any] = {
         "owner": transaction.owner,
         "v": _version(transaction),

@@ -23,7 +23,7 @@ from quorumlog._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACT
 
 FIRST_KEPT: Final = 5
 LAST_KEPT: Final = 5
-"""Of each step and of each compensation."""
+"""How many of the first and the last failures are kept, for each step and each compensation."""
 KEYS_MAX: Final = 2_000
 """Beyond this many in one workflow, a step gets at most one more, for its last failure without traceback."""
 
@@ -33,8 +33,6 @@ FUNCTION: Final = CallKey("", "action")
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A failed attempt."""
-
     id: str
     op: str
     type: str
@@ -106,7 +104,8 @@ async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> d
 
 
 def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failure]) -> Failure:
-    """An entry stands for `attempts` failures, and describes the last of them."""
+    """Return the failure that an entry reports. The entry stands for `attempts` failures, and describes the
+    last."""
     traceback = entry.traceback[-TRACEBACK_CHARACTERS_MAX:]
     same = (each.number for each in earlier if each.number <= FIRST_KEPT and each.traceback == traceback)
     first = next(same, 0) if traceback else 0

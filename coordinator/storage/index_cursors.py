@@ -142,7 +142,7 @@ class _IndexCursor:
 
 
 class UnfinishedIndex:
-    """Implements `coordinator.storage.index_cursors.RangeReader`.
+    """A `RangeReader` with an in-memory copy of the indexes of unfinished transactions.
 
     When a transaction finishes, its entry in these indexes is deleted. But a scan of LevelDB steps over each
     deleted key until a compaction drops it. Most transactions finish at once, so a search for unfinished ones

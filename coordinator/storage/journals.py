@@ -29,7 +29,8 @@ from quorumlog._protocol.rewinds import without_void
 
 
 def chunk_key(gid: str, position: int) -> str:
-    """Keys sort by their positions, also beyond eight digits."""
+    """Return the key of the entries that begin at `position`. Keys sort by position, also beyond eight
+    digits."""
     return (
         f"{keys.group(gid)}journal/{position:08}"
         if position < 99_999_999

@@ -114,12 +114,12 @@ def gid_of_state(key: str) -> str:
     return unescape(key[len(GROUP) : -len(STATE_END)])
 
 
-def gid_in(key: str) -> str:
-    """Return the transaction to which a key or a prefix belongs, not counting indexes; "" if none."""
+def gid_in(key: str) -> str | None:
+    """Return the transaction to which a key or a prefix belongs, not counting indexes; None if none."""
     match key.removeprefix(PREFIX).split("/"):
         case ["g", gid, _, *_] | ["service", _, "run", gid] | ["service", _, "event", gid, _]:
             return unescape(gid)
-    return ""
+    return None
 
 
 def request_key(gid: str) -> str:

@@ -36,7 +36,7 @@ class Change(NamedTuple):
 
 @dataclass(slots=True)  # `frozen` would take three times as long to make one
 class Write:
-    """Several changes that happen together or not at all."""
+    """An atomic, conditional batch of changes."""
 
     conditions: Mapping[str, int] = field(default_factory=dict)
     """The expected revision of the current value of each key; 0 if the key must not exist."""
@@ -84,13 +84,16 @@ class KVUnavailable(Exception):
 Receiver: TypeAlias = Callable[[Sequence[Change] | None], None]
 """Receives changes in their order. None means that some were lost: read the state again."""
 
+Writer: TypeAlias = Callable[[Write], Awaitable[int | None]]
+"""Applies a write, and returns its revision; None if a condition did not hold."""
+
 DeleteRange: TypeAlias = Callable[[str, str], Awaitable[None]]
 """Deletes the keys in [start, end) unconditionally, even in a store that is too full for any `Write`. Raises
 KVUnavailable."""
 
 
 class KV(Protocol):
-    """All methods may raise KVUnavailable."""
+    """A replicated key-value store. All methods may raise KVUnavailable."""
 
     async def catch_up(self) -> None:
         """Wait until this node has everything that any node acknowledged before the call."""

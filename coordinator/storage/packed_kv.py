@@ -42,11 +42,12 @@ _revision: Final = attrgetter("revision")
 
 
 class PackedKV(CheckedKV):
-    """Implements `coordinator.storage.kv.KV` on another implementation. Reads and writes also raise
+    """A `KV` that packs finished transactions in another one. Reads and writes also raise
     Unreadable."""
 
     def __init__(self, kv: KV, *, is_trimmable: bool = False) -> None:
-        """`is_trimmable`: keep out of the packed record what `coordinator.execution.trimming` must leave."""
+        """Wrap `kv`. With `is_trimmable`, keep out of the packed record what `coordinator.execution.trimming`
+        must leave."""
         super().__init__(kv)
         self.packs = False
         """Whether transactions are packed when they finish. Packed ones are read in any case."""
@@ -207,9 +208,9 @@ class PackedKV(CheckedKV):
         return not any(item and packing.is_packed(item.value) for item in before)
 
 
-def _gid_in(key: str) -> str:
-    """Return the transaction whose group has a key; "" if there is none."""
-    return keys.gid_in(key) if key.startswith(keys.GROUP) else ""
+def _gid_in(key: str) -> str | None:
+    """Return the transaction whose group has a key; None if there is none."""
+    return keys.gid_in(key) if key.startswith(keys.GROUP) else None
 
 
 def _is_state(key: str) -> bool:

@@ -83,7 +83,7 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     """Return the matching transactions, as this node has them. Those that cannot be read are left out,
     unless the query names them.
 
-    `unfinished` has the indexes in `coordinator.storage.index_cursors`. If the query has a `state`, it must
+    `unfinished` has the indexes in `UNFINISHED_INDEXES`. If the query has a `state`, it must
     have only the workflows in that state.
     """
 

@@ -146,7 +146,8 @@ class Stored:
     head: Any = None
     """With a call log: the fields that seldom change, which then have a key of their own."""
     _stored_digest: str = field(init=False, repr=False, compare=False)
-    """That of the stored request, which a message may replace (`coordinator.execution.message_attempts`)."""
+    """The digest of the stored request, which a message may replace
+    (`coordinator.execution.message_attempts`)."""
     _next: tuple[Mapping[str, bytes], Sequence[Any], CallLog | None, Any] = ({}, (), None, None)
     """Indexes, timeline, log and head after the write of the last `update`."""
 

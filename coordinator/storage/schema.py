@@ -315,23 +315,23 @@ def _kind_of(key: str) -> Kind | None:
 _cached_kind_of: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_kind_of)
 
 
-def problem(key: str, value: bytes) -> str:
-    """Return why a record cannot be read; "" if it can."""
+def problem(key: str, value: bytes) -> str | None:
+    """Return why a record cannot be read; None if it can."""
     kind = kind_of(key)
     if kind is None:
         return UNKNOWN_KEY
     if kind.is_intact is not None and (kind.shape is None or packing.is_packed(value)):
-        return "" if kind.is_intact(value) else NOT_PACKED
+        return None if kind.is_intact(value) else NOT_PACKED
     check = _cached_value_problem if len(value) <= encoding.CACHED_BYTES_MAX else _value_problem
     return check(kind.shape, value)
 
 
-def _value_problem(shape: Shape | None, value: bytes) -> str:
+def _value_problem(shape: Shape | None, value: bytes) -> str | None:
     try:
         if shape is None:
             value.decode()
-            return ""
-        return "" if _fits(encoding.decode(value), shape) else WRONG_SHAPE
+            return None
+        return None if _fits(encoding.decode(value), shape) else WRONG_SHAPE
     except (ValueError, RecursionError):
         return NOT_JSON
 
@@ -340,7 +340,7 @@ _cached_value_problem: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_value_prob
 
 
 def has_newer_version(state: bytes) -> bool:
-    """Like `is_newer`, for a stored value that may be damaged."""
+    """Return whether a later release wrote a stored state, which may be damaged."""
     try:
         return is_newer(encoding.decode(state))
     except (ValueError, RecursionError):

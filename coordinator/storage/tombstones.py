@@ -29,7 +29,7 @@ from coordinator.storage.kv import KV, Item, Write, prefix_end
 SEGMENT_IDS_MAX: Final = 48
 """A write has two conditions for each id, and etcd accepts about a hundred."""
 SEGMENT_BYTES_MAX: Final = 256 << 10
-"""Before compression. A larger tombstone has a segment to itself."""
+"""The size limit of a segment before compression. A larger tombstone has a segment to itself."""
 BUCKET_IDS_MAX: Final = 128
 """Each removal rewrites a bucket, so larger ones would fill the history. Smaller ones would be more keys."""
 SEGMENTS_BATCH: Final = 16
@@ -69,7 +69,7 @@ class Reader:
     def __init__(self, kv: KV) -> None:
         self._kv = kv
         self._depth = 0
-        """That of the last bucket. Most others have the same, so the next search begins there."""
+        """The depth of the last bucket. Most others have the same, so the next search begins there."""
         self._repairs: dict[str, asyncio.Task[None]] = {}
 
     async def bucket(self, gid: str) -> Bucket:

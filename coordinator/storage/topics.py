@@ -18,8 +18,6 @@ URLS_MAX: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class Topic:
-    """A topic and its subscribers."""
-
     name: str
     urls: dict[str, str]
     """The subscribed URLs, each with a remark of the subscriber."""

@@ -1,4 +1,4 @@
-"""What is stored of workflows, beside their transactions (`records.py`) and their journals (`journals.py`).
+"""The records of workflows, other than their transactions (`records.py`) and their journals (`journals.py`).
 
     quorumlog/tx/service/NAME/run/GID            the state of an unfinished workflow
     quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have a slot
@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 from coordinator.cron import Missed
 from coordinator.errors import Conflict
 from coordinator.storage import digests, encoding, keys
-from coordinator.storage.kv import KV, Item, prefix_end
+from coordinator.storage.kv import KV, Item, Write, prefix_end
 from coordinator.storage.records import Stored
 from coordinator.transaction import CallKey, CallStatus, Status, Transaction
 from quorumlog._protocol.state import Run
@@ -33,6 +33,9 @@ from quorumlog._protocol.state import Run
 SERVICES: Final = keys.PREFIX + "service/"
 SCHEDULES: Final = keys.PREFIX + "schedule/"
 LOCKS: Final = keys.PREFIX + "lock/"
+
+HIDDEN_FUNCTIONS_MAX: Final = 2_000
+"""Beyond this many, the settings of all functions that are not announced give way to hiding them."""
 
 
 def parts_of(key: str) -> list[str]:
@@ -51,7 +54,8 @@ def ticket_key(service: str, lock: str, gid: str) -> str:
 
 OUTCOMES_MAX: Final = 30_000
 OUTCOMES_BYTES_MAX: Final = 48 << 20
-"""Of one workflow without a journal, compensations included. They are all read when it is resumed."""
+"""The limits on the outcomes of a workflow without a journal, compensations included. They are all read when
+it is resumed."""
 
 
 def run_prefix(service: str) -> str:
@@ -90,7 +94,7 @@ class RunState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """When a workflow begins by itself."""
+    """A rule that starts a workflow at recurring times."""
 
     service: str
     function: str
@@ -101,7 +105,7 @@ class Schedule:
     zone: str
     missed: Missed
     at_once: int = 0
-    """As in `Run`, like `per_minute`."""
+    """The concurrency limit of its function. `per_minute` is the rate limit."""
     per_minute: int = 0
     due: int = 0
     """The next time, in Unix time."""
@@ -138,7 +142,7 @@ def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
 
 
 class FunctionCall(NamedTuple):
-    """What a workflow was started with."""
+    """The function and the arguments with which a workflow was started."""
 
     service: str
     function: str
@@ -159,10 +163,10 @@ def call_of(transaction: Transaction) -> FunctionCall | None:
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """What has begun of a function with limits."""
+    """The usage of a function's concurrency limit and rate limit."""
 
     running: tuple[str, ...] = ()
-    """Workflows that had a place. Some may have ended since."""
+    """The workflows that took a slot. Some may have ended since."""
     begun: tuple[int, ...] = ()
     """When those of the last minute began, by the coordinator's clock."""
     written: tuple[int, ...] = ()
@@ -211,7 +215,7 @@ class Outcome:
     kind: str
     """What the function called: step, transaction, post, sleep and so on."""
     name: str
-    """Of the called function, or its URL."""
+    """The name of the called function, or its URL."""
     status: CallStatus
     data: str
     """The result as JSON; if it was refused, why."""
@@ -282,3 +286,34 @@ async def result(kv: KV, stored: Stored) -> str:
         return transaction.results[encoding.WORKFLOW]
     found = await kv.get(keys.result_key(transaction.gid, encoding.WORKFLOW))
     return "" if found is None else found.value.decode()
+
+
+async def is_hidden(kv: KV, service: str, function: str | None) -> bool:
+    """Return whether a function's values are hidden. If it is not known, those of any function count."""
+    item = await kv.get(_hidden_key(service))
+    settings: dict[str, bool] = encoding.decode(item.value) if item else {}
+    return any(settings.values()) if function is None else settings.get(function, settings.get("", False))
+
+
+async def hiding_write(kv: KV, service: str, announced: Mapping[str, bool]) -> Write | None:
+    """Return the write that stores what a worker has announced; None if that changes nothing.
+
+        quorumlog/tx/hidden/SERVICE    true or false for each function; for "", the default of the others
+
+    The setting belongs to the function, and outlives the workers that have announced it. So it also covers
+    the workflows that have ended, and those that no worker has seen yet.
+    """
+    item = await kv.get(_hidden_key(service))
+    before: dict[str, bool] = encoding.decode(item.value) if item else {}
+    after = {**before, **announced}
+    if len(after) > HIDDEN_FUNCTIONS_MAX:
+        after = {"": True, **announced}
+    if after == before:
+        return None
+    return Write(
+        {_hidden_key(service): item.revision if item else 0}, {_hidden_key(service): encoding.encode(after)}
+    )
+
+
+def _hidden_key(service: str) -> str:
+    return f"{keys.PREFIX}hidden/{keys.escape(service)}"

@@ -21,6 +21,7 @@ from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import Decision
 from quorumlog._protocol.redaction import redact
 from quorumlog._protocol.rewinds import Rewind, find_step, without_void
+from quorumlog._protocol.state import Run
 
 NAMED_MAX: Final = 20
 """How many steps a sentence names. It counts the others."""
@@ -54,7 +55,8 @@ class Actions:
         return await self._describe_delivery("message", name, is_new=is_new)
 
     async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
-        """A dry run also warns if the workflow waits for something else, as after a typo."""
+        """Describe a delivery. A dry run also warns if the workflow waits for something else, as after a
+        typo."""
         if not is_new:
             return [f"Nothing changes: it has got the {kind} {name} already."]
         effects = [f"It gets the {kind} {name}."]
@@ -146,39 +148,30 @@ class Actions:
 
     async def release(self) -> list[str]:
         """Lift a hold of a workflow that was restored from a backup."""
-        effect = ""
-
-        async def decide(workflow: Workflow) -> Decision:
-            nonlocal effect
-            decision, effect = holds.release(workflow.run, *await self._attention_and_restore(workflow))
-            workflow.action = "release"
-            return decision
-
-        try:
-            await self._apply(decide, "cannot be released")
-        except NotRunning:
-            raise Conflict(f"workflow {self._gid} has ended") from None
-        return [effect]
+        return await self._lift_hold(holds.release, "release", "cannot be released")
 
     async def accept(self) -> list[str]:
         """Let a workflow go on although it differs from its earlier run."""
+        return await self._lift_hold(holds.accept, "accept", "stays as it is")
+
+    async def _lift_hold(
+        self, lift: Callable[[Run, str, int], tuple[Decision, str]], action: str, refusal: str
+    ) -> list[str]:
         effect = ""
 
         async def decide(workflow: Workflow) -> Decision:
             nonlocal effect
-            decision, effect = holds.accept(workflow.run, *await self._attention_and_restore(workflow))
-            workflow.action = "accept"
+            transaction = (await workflow.stored()).transaction
+            before_unix_s = self._flows.list_before_unix_s(transaction, workflow.run)
+            decision, effect = lift(workflow.run, transaction.last_error, before_unix_s)
+            workflow.action = action
             return decision
 
         try:
-            await self._apply(decide, "stays as it is")
+            await self._apply(decide, refusal)
         except NotRunning:
             raise Conflict(f"workflow {self._gid} has ended") from None
         return [effect]
-
-    async def _attention_and_restore(self, workflow: Workflow) -> tuple[str, int]:
-        transaction = (await workflow.stored()).transaction
-        return transaction.last_error, self._flows.list_before_unix_s(transaction, workflow.run)
 
     async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
         async def explained(workflow: Workflow) -> Decision:
@@ -222,5 +215,5 @@ def _named(steps: Sequence[Entry]) -> str:
 
 
 def _name(step: Entry) -> str:
-    """The recorded name of a timer says nothing."""
+    """Return the name of a step, or the type of a timer, whose recorded name is meaningless."""
     return step.type if step.kind == "timer" else step.name

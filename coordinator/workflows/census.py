@@ -20,7 +20,7 @@ class LiveWorker(NamedTuple):
     service: str
     id: str
     host: str
-    """"Empty if it has not told."""
+    """Empty if the worker has not reported it."""
     functions: tuple[str, ...] | None
     """None if it announces none, and so may get any workflow."""
     running: int
@@ -33,12 +33,12 @@ class FunctionLoad(NamedTuple):
 
     service: str
     function: str
-    """It may be empty for workflows without a journal."""
+    """The name, which may be empty for workflows without a journal."""
     workers: int
     """How many live workers can run it."""
     workflows: Mapping[RunState, int]
     schedules: int
-    """Those that start it, and are not paused."""
+    """The number of active schedules that start it."""
     at_once: int
     per_minute: int
 
@@ -51,7 +51,8 @@ class Census:
     """A snapshot of one service. Use it before the next `await`."""
 
     def __init__(self, name: str, service: Service, now_s: float, scheduled: Mapping[str, int]) -> None:
-        """`now_s` is the monotonic time. `scheduled` has the number of schedules of each function."""
+        """Take the snapshot. `now_s` is the monotonic time. `scheduled` has the number of schedules of each
+        function."""
         self.name = name
         self._service = service
         self._now_s = now_s
@@ -86,8 +87,8 @@ class Census:
             )
 
     def _heartbeats(self) -> Iterator[tuple[str, Heartbeat]]:
-        """Yield those of the live workers. Without unfinished workflows the cluster may be idle, and then no
-        lease expires. So real time decides."""
+        """Yield the heartbeats of the live workers. Without unfinished workflows the cluster may be idle, and
+        then no lease expires. So real time decides."""
         service = self._service
         for worker in service.workers():
             if service.runs or not service.heartbeats[worker].is_overdue(self._now_s):

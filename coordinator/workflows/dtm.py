@@ -12,7 +12,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import AlreadyDecided, Conflict, Denied
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import encoding, keys, workflows
-from coordinator.storage.kv import Write
+from coordinator.storage.kv import Write, Writer
 from coordinator.storage.records import Stored
 from coordinator.storage.workflows import Outcome, Step
 from coordinator.transaction import CallKey, Status, Transaction
@@ -23,16 +23,16 @@ class NotOfDtm(Conflict, Denied):
 
 
 class DtmRequests:
-    """Its methods raise CoordinatorError."""
+    """Handles the requests of DTM's workflow clients. Errors are raised as CoordinatorError."""
 
     def __init__(
         self,
         deps: Dependencies,
         *,
-        write: Callable[[Write], Awaitable[int | None]],
+        write: Writer,
         existing: Callable[[str], Awaitable[Stored]],
     ) -> None:
-        """`write` carries out a write, and `existing` returns the current state of a transaction."""
+        """Read transactions with `existing`, which returns their current state."""
         self._deps = deps
         self._write = write
         self._existing = existing

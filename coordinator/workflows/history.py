@@ -30,8 +30,6 @@ DEPTH_MAX: Final = 64
 
 
 class State(StrEnum):
-    """The state of a step."""
-
     RUNNING = "running"
     RETRYING = "retrying"
     """Its last attempt that has ended has failed, and it has no outcome yet."""
@@ -65,7 +63,8 @@ class Step:
     worker: str = ""
     claim: int = 1
     attempts: int = 0
-    """As its outcome says. That leaves out those of earlier workers, unless the step has a limit."""
+    """The attempts that its outcome reports. That leaves out those of earlier workers, unless the step has a
+    limit."""
     last_began: int = 0
     """When the attempt with the outcome began."""
     result: str | None = None
@@ -90,10 +89,10 @@ class Step:
 
 
 class Records(NamedTuple):
-    """What is stored of one workflow."""
+    """The stored records of one workflow."""
 
     outcomes: Sequence[workflows.Step] = ()
-    """From before it had a journal, or of a client of DTM."""
+    """The steps that were stored without a journal, as DTM's clients do."""
     mailbox: Sequence[tuple[str, str]] = ()
     entries: Sequence[Entry] = ()
     failures: Sequence[Failure] = ()
@@ -106,7 +105,7 @@ class History(NamedTuple):
     unreceived: list[Entry]
     """The events and messages for which no step has waited."""
     failures: list[Failure]
-    """Those of the function itself."""
+    """The failures of the workflow's function itself."""
 
 
 def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended: bool) -> History:
@@ -239,7 +238,7 @@ class _Reader:
             step.result = outcome.data or None
 
     def read_failures(self, failures: list[Failure]) -> None:
-        """Read those of one step. They outlast a rewind, but then say nothing about its state."""
+        """Read the failures of one step. They outlast a rewind, but then say nothing about its state."""
         failure = failures[-1]
         step, is_current = self.steps.get(failure.key), failure.ended_unix_ms >= self._rewound_at
         if step is None and not is_current:
@@ -321,7 +320,7 @@ class _Reader:
         self._end(entry.id, state, entry.at, data if state is State.DONE else None)
 
     def _read_timer(self, entry: Entry) -> None:
-        """The worker's clock tells only roughly when a timer that is no longer running was due."""
+        """Read a timer. If it no longer runs, its deadline is estimated from the worker's clock."""
         estimate = entry.deadline or entry.began + entry.after_ms
         deadline = self._deadlines.get(entry.id, estimate)
         if entry.type == "timer":
@@ -331,7 +330,8 @@ class _Reader:
             step.name, step.until = "", deadline
 
     def _deliver(self, entry: Entry) -> None:
-        """`continue_as_new` makes copies, which may be duplicates, or follow newer messages."""
+        """Queue an event or a message. The copies that `continue_as_new` makes may be duplicates or out of
+        order."""
         is_event, awaited = entry.kind == "event", (entry.kind, entry.name)
         identity = awaited if is_event else ("message", entry.id)
         if identity not in self._delivered:
@@ -340,7 +340,7 @@ class _Reader:
             self._end_waits(awaited)
 
     def _end_waits(self, awaited: tuple[str, str]) -> None:
-        """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
+        """End each wait with its event or message, or with its timer: whichever is first in the journal."""
         queue = self._inbox[awaited]
         for step_id, timer in [*self._waits[awaited].items()]:
             fired = self._fired.get(timer)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from coordinator.errors import Unreadable
 from coordinator.migrations.journals import mailbox
-from coordinator.storage import encoding, failures, hidden, journals, keys, records, workflows
+from coordinator.storage import encoding, failures, journals, keys, records, workflows
 from coordinator.storage.kv import KV
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
@@ -37,7 +37,7 @@ class Inspection(NamedTuple):
 
 
 async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:
-    """Raises CoordinatorError."""
+    """Read a workflow's records, and build its history. Raises CoordinatorError."""
     with TRANSLATING_ERRORS:
         return await _inspect(flows, transaction)
 
@@ -84,9 +84,9 @@ async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
     """Return whether the service of a workflow hides its values."""
     with TRANSLATING_ERRORS:
         if call := workflows.call_of(transaction):
-            return await hidden.is_hidden(flows.deps.kv, call.service, call.function)
+            return await workflows.is_hidden(flows.deps.kv, call.service, call.function)
         is_tombstone = transaction.model == "workflow" and not transaction.tags  # it has lost its function
-        return is_tombstone and await hidden.is_hidden(flows.deps.kv, transaction.service, None)
+        return is_tombstone and await workflows.is_hidden(flows.deps.kv, transaction.service, None)
 
 
 def without_values(workflow: Transaction) -> Transaction:

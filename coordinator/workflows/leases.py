@@ -14,8 +14,6 @@ silence means that this node was cut off, or that the cluster could not write.""
 
 
 class Heartbeat(NamedTuple):
-    """The latest heartbeat of a worker."""
-
     revision: int
     timeout_ms: int
     """How long the worker may be silent; 0 if it has shut down."""

@@ -6,14 +6,14 @@ working. It is checked against the index, so requests that are in flight togethe
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import islice
 from typing import Final
 
 from coordinator.dependencies import Dependencies
 from coordinator.errors import TooMany
 from coordinator.storage import workflows
-from coordinator.storage.kv import Write
+from coordinator.storage.kv import Write, Writer
 from coordinator.workflows.index import Index, Service, recent_starts
 
 SERVICES_MAX: Final = 1_000
@@ -24,11 +24,11 @@ QUEUES_MAX: Final = 1_000
 """Functions of one service that have a concurrency limit or a rate limit, and are in use."""
 SWEEP_INTERVAL_S: Final = 2.0
 SWEPT_KEYS_MAX: Final = 100
-"""In one write. The rest follow with the next sweeps."""
+"""The most keys that one sweep deletes. The rest follow with the next sweeps."""
 
 
 class Quotas:
-    """Its checks raise TooMany."""
+    """Enforces the limits on services, workers and queues. A check that fails raises TooMany."""
 
     def __init__(
         self,
@@ -36,9 +36,9 @@ class Quotas:
         index: Index,
         *,
         scheduled: Callable[[], Collection[str]],
-        write: Callable[[Write], Awaitable[int | None]],
+        write: Writer,
     ) -> None:
-        """`scheduled` returns the services that have schedules."""
+        """Count the services in `index`, and those with schedules, which `scheduled` returns."""
         self._deps = deps
         self._index = index
         self._scheduled = scheduled

@@ -1,4 +1,4 @@
-"""What the coordinator answers to workers, and to questions about where a workflow runs."""
+"""The results of workers' requests, and the location of a workflow."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Claimed(NamedTuple):
     run: Run
     transaction: Transaction
     revision: int
-    """That of the stored `run`."""
+    """The revision of the stored `run`."""
 
 
 class Appended(NamedTuple):
@@ -25,7 +25,7 @@ class Appended(NamedTuple):
 
     run: Run
     entries: Sequence[Entry]
-    """Those that this request has added at the end of the journal."""
+    """The entries that this request has added at the end of the journal."""
 
 
 class Ended(NamedTuple):
@@ -38,7 +38,7 @@ class Busy(NamedTuple):
     """Another worker owns the workflow, or it is queued or halted."""
 
     reason: str = ""
-    """If this worker must not resume it: why."""
+    """Why this worker must not resume it; empty if it may."""
     needs_attention: bool = False
 
 
@@ -54,9 +54,9 @@ class Hints(NamedTuple):
     free: list[str]
     """Workflows that it can claim."""
     suspects: list[str]
-    """The same, but they may be what killed their workers."""
+    """Claimable workflows that may have crashed their earlier workers."""
     changed: list[str]
-    """Its own that have new entries, or that it has lost."""
+    """Its own workflows that have new entries, or that it has lost."""
 
 
 class Location(NamedTuple):
@@ -70,11 +70,11 @@ class Location(NamedTuple):
     locks: Sequence[str] = ()
     """The keys that it holds, or waits for."""
     blocked_by: Sequence[str] = ()
-    """The workflows that are first for those that it waits for."""
+    """The holders of the keys that it waits for."""
     blocks: Sequence[str] = ()
-    """The next few that wait for one of its keys."""
+    """The next few workflows that wait for one of its keys."""
     state: RunState = RunState.RUNNING
     host: str = ""
-    """That of the worker, if it has told."""
+    """The worker's host, if it has reported one."""
     is_irreversible: bool = False
     """Whether it is past its point of no return."""

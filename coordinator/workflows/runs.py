@@ -10,14 +10,14 @@ from quorumlog._protocol.state import Run
 
 
 class Runs(Mapping[str, Run]):
-    """By workflow id."""
+    """The state of each unfinished workflow, by id."""
 
     def __init__(self) -> None:
         self._active: dict[str, Run] = {}
         self.suspended: dict[str, bytes] = {}
-        """In their stored form, which is a quarter as large."""
+        """The suspended workflows in their stored form, which is a quarter as large."""
         self._deadlines: list[tuple[int, str]] = []
-        """A heap of the first timers of those. It also has timers that no longer count."""
+        """A heap of the first timer of each suspended workflow. It may hold stale entries."""
 
     def __getitem__(self, gid: str) -> Run:
         return self._active.get(gid) or workflows.run(self.suspended[gid])
@@ -42,7 +42,7 @@ class Runs(Mapping[str, Run]):
         if run.timers:
             heapq.heappush(self._deadlines, (min(run.timers.values()), gid))
         if len(self._deadlines) > 2 * len(self.suspended) + 100:
-            self._deadlines = sorted({*filter(self._counts, self._deadlines)})
+            self._deadlines = sorted({*filter(self._is_current, self._deadlines)})
 
     def remove(self, gid: str) -> None:
         self._active.pop(gid, None)
@@ -64,9 +64,9 @@ class Runs(Mapping[str, Run]):
         """Yield each suspended workflow once, when its first timer is due."""
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             timer = heapq.heappop(self._deadlines)
-            if self._counts(timer):
+            if self._is_current(timer):
                 yield timer[1]
 
-    def _counts(self, timer: tuple[int, str]) -> bool:
+    def _is_current(self, timer: tuple[int, str]) -> bool:
         deadline, gid = timer
         return gid in self.suspended and deadline == min(self[gid].timers.values(), default=None)

@@ -7,7 +7,7 @@ Of concurrent writes, only one would succeed. So a node combines its claims of o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
@@ -15,7 +15,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import CoordinatorError, Unreadable
 from coordinator.execution import bulk
 from coordinator.storage import workflows
-from coordinator.storage.kv import Write, combined
+from coordinator.storage.kv import Write, Writer, combined
 from coordinator.storage.workflows import Queue
 from coordinator.workflows.index import Index, free_slots, recent_starts
 from quorumlog._protocol import machine
@@ -38,16 +38,14 @@ class _Claim:
 
 @dataclass
 class _Waiters:
-    """The claims that wait for a write of one queue. Their requests take turns at writing for all."""
+    """The claims that wait for a write of one queue. The request that holds the lock writes for all."""
 
     claims: list[_Claim] = field(default_factory=list)
     writer: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Slots:
-    def __init__(
-        self, deps: Dependencies, index: Index, write: Callable[[Write], Awaitable[int | None]]
-    ) -> None:
+    def __init__(self, deps: Dependencies, index: Index, write: Writer) -> None:
         self._deps = deps
         self._index = index
         self._write = write

@@ -1,4 +1,8 @@
-"""Reads the state of a workflow, and writes a decision on condition that everything it read is unchanged."""
+"""Updates workflows with optimistic concurrency control.
+
+An update reads a workflow, lets the state machine make a `Decision`, and writes that on condition that no key
+that was read has changed. If one has, the update starts over.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from coordinator.migrations.journals import conversion
 from coordinator.models.workflow import NEVER
 from coordinator.storage import encoding, failures, journals, keys, records, workflows
 from coordinator.storage.journals import parent_of
-from coordinator.storage.kv import KV, Item, Write, combined
+from coordinator.storage.kv import KV, Item, Write, Writer, combined
 from coordinator.storage.records import Stored
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Operator, Status, Transaction
@@ -25,10 +29,10 @@ from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.machine import ChildEnd, Decision
 from quorumlog._protocol.state import Run
 
-NOTHING: Final = Write()
+EMPTY_WRITE: Final = Write()
 
 ENDS_BYTES_MAX: Final = 400_000
-"""About how much one write appends. The owner learns of the other ends by itself."""
+"""About how many bytes of children's outcomes one write appends. The owner fetches the rest itself."""
 
 
 class NotRunning(NotFound):
@@ -44,7 +48,7 @@ class Workflow:
         self.gid = gid
         self.run = run
         self.revision = item.revision
-        """That of `run`."""
+        """The revision of `run`."""
         self.puts: dict[str, bytes] = {}
         """Further keys to write with the decision."""
         self.deletes: list[str] = []
@@ -113,16 +117,16 @@ class Workflow:
 
 
 class Applied(NamedTuple):
-    """A decision that holds."""
+    """The result of an update: the workflow as it was read, and the decision that was stored."""
 
     before: Workflow
     decision: Decision
     revision: int
-    """That of the write; 0 if nothing had to be written."""
+    """The revision of the write; 0 if nothing had to be written."""
 
 
 def update_transaction(transaction: Transaction, decision: Decision) -> None:
-    """Apply the part of a decision that operators and callers see."""
+    """Copy the status, the result and the reasons of a decision into the workflow's transaction."""
     transaction.has_calls = bool(decision.run.format)
     if decision.attention is not None:
         transaction.last_error = decision.attention
@@ -138,17 +142,17 @@ def update_transaction(transaction: Transaction, decision: Decision) -> None:
 
 
 class WorkflowStore:
-    """Its methods raise CoordinatorError."""
+    """Creates, reads and updates workflows. Errors are raised as CoordinatorError."""
 
     def __init__(
         self,
         deps: Dependencies,
-        write: Callable[[Write], Awaitable[int | None]],
+        write: Writer,
         refusal: Callable[[], CoordinatorError | None],
         quotas: Quotas,
         slots: Slots,
     ) -> None:
-        """`write` carries out a write. `refusal` says why there may be no new transactions."""
+        """Reject new workflows while `refusal` returns an error."""
         self._deps = deps
         self._write = write
         self._refusal = refusal
@@ -157,7 +161,7 @@ class WorkflowStore:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def create(
-        self, transaction: Transaction, service: str, run: Run, extra: Write = NOTHING
+        self, transaction: Transaction, service: str, run: Run, extra: Write = EMPTY_WRITE
     ) -> int | None:
         """Store a new workflow together with another write, and return the revision.
 
@@ -200,12 +204,14 @@ class WorkflowStore:
         decide: Callable[[Workflow], Awaitable[Decision]],
         operator: Operator | None = None,
     ) -> Applied:
-        """Decide on the state of a workflow and write the decision, until no other write comes between.
+        """Read a workflow, call `decide`, and write the decision. Retry after a conflicting write.
 
-        A write proves that the state was current. An error, or a decision that changes nothing, counts only
-        after this node has caught up. A decision that takes a slot may also raise NoSlot.
+        This node's copy may be stale, and only a successful write proves that it was not. So after an error,
+        or a decision that changes nothing, the node catches up and decides again. A decision that takes a
+        slot may also raise NoSlot.
 
-        This node's requests for one workflow take turns, since all but one of concurrent writes would fail.
+        A lock serializes this node's updates of one workflow, since only one of concurrent writes could
+        succeed.
 
         The same write records the action of an `operator`. A dry run writes nothing.
         """
@@ -264,7 +270,8 @@ class WorkflowStore:
 
 
 async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
-    """Return the ends that steps of a workflow wait for. They are final, so no write depends on them."""
+    """Return the outcomes of the finished children that a workflow waits for. They are final, so no write
+    depends on them."""
     ends: list[ChildEnd] = []
     size = 0
     for gid, step in parent.run.awaited.items():

@@ -27,7 +27,7 @@ from quorumlog_cli.cluster.numbering import (
 )
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.login import Credentials
-from quorumlog_server.environment import given, plain_setting, unexpanded_directory
+from quorumlog_server.environment import plain_setting, read_variable, unexpanded_directory
 from quorumlog_server.source_tree import SOURCE_TREE
 
 PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
@@ -62,7 +62,7 @@ def default_directory(environ: Mapping[str, str], source_tree: Path | None = SOU
     Raises UsageError if the user has no home."""
     if source_tree is not None:
         return source_tree / ".cluster"
-    state = given(environ, "XDG_STATE_HOME")
+    state = read_variable(environ, "XDG_STATE_HOME")
     if state is None or not os.path.isabs(state):  # the XDG specification ignores relative paths
         state = os.path.expanduser("~/.local/state")
     if not os.path.isabs(state):

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.console.exits import UsageError
-from quorumlog_server.environment import ENV_PREFIX, given, plain_setting
+from quorumlog_server.environment import ENV_PREFIX, plain_setting, read_variable
 
 LOGIN_OPTIONS: Final = {
     "--user": ("NAME[:PASSWORD]", "log in as this user; without a password, prompt for it"),
@@ -53,7 +53,9 @@ def login_arguments(args: argparse.Namespace) -> list[str]:
 
 def wants_login(args: argparse.Namespace) -> bool:
     """Return whether any credentials were given."""
-    return bool(login_arguments(args)) or any(given(os.environ, _variable(one)) for one in LOGIN_OPTIONS)
+    return bool(login_arguments(args)) or any(
+        read_variable(os.environ, _variable(one)) for one in LOGIN_OPTIONS
+    )
 
 
 def credentials(args: argparse.Namespace) -> Credentials:
@@ -109,7 +111,7 @@ def _password(args: argparse.Namespace, user: str) -> str:
     path, names = args.login_password_file, ["--password", "--password-file"]
     if password is None and path is None:
         names = [_variable(name) for name in names]
-        password, path = given(os.environ, names[0]), plain_setting(os.environ, names[1])
+        password, path = read_variable(os.environ, names[0]), plain_setting(os.environ, names[1])
         password = password and password.removesuffix("\r")  # from a file with Windows line endings
     if password is not None and path is not None:
         raise UsageError(f"give either {names[0]} or {names[1]}, not both")

@@ -63,7 +63,7 @@ async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> 
 def _missing_request(key: str, value: bytes, last_request: str) -> str | None:
     """Return the problem of a state that needs its request, and came without it; None for all else."""
     gid = keys.gid_in(key)
-    is_alone = key == keys.state_key(gid) and last_request != keys.request_key(gid)
+    is_alone = gid is not None and key == keys.state_key(gid) and last_request != keys.request_key(gid)
     if not is_alone or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls
         return None
     state = encoding.decode(value)

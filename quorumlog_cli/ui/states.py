@@ -1,4 +1,4 @@
-"""What one node has reported (quorumlog_server.faults.observation), with names in place of member ids."""
+"""What one node has reported (quorumlog_server.faults.control), with names in place of member ids."""
 
 from __future__ import annotations
 

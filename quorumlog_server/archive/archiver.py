@@ -84,7 +84,7 @@ class Archiver:
         self._base: File | None = None
         """The newest base."""
         self._base_s = time.monotonic()
-        """When that was taken at the latest."""
+        """The latest time at which that base can have been taken."""
         self._gap_before = 0
         """The number of the segment that follows the last gap. No earlier base leads beyond it."""
         self._was_quick = False
@@ -227,15 +227,17 @@ class Archiver:
     async def _request_log(
         self, after: int | None, timeout_s: float | None = None, hedge_s: float = HEDGE_S
     ) -> ArchiveLogResponse:
-        """Ask one member after the other. Raises _LogCompacted, _OtherCluster, ArchiveRefused,
-        ClientError."""
+        """Request the log from one member after the other. Raises _LogCompacted, _OtherCluster,
+        ArchiveRefused, ClientError."""
         request = ArchiveLogRequest(after=after, is_up_to_date=self._is_up_to_date)
-        useless: dict[str, Exception] = {}
+        rejections: dict[str, Exception] = {}
 
         def verdict() -> Exception | None:
-            """Return the most telling of those answers. One of the archived cluster comes first."""
+            """Return the most informative rejection. One from the archived cluster comes first."""
             kinds = (_LogCompacted, _OtherCluster)
-            return next((each for kind in kinds for each in useless.values() if isinstance(each, kind)), None)
+            return next(
+                (each for kind in kinds for each in rejections.values() if isinstance(each, kind)), None
+            )
 
         async def ask(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:
             endpoint = connection.endpoint
@@ -244,15 +246,15 @@ class Archiver:
             except RequestRefused as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-                useless[endpoint] = error
+                rejections[endpoint] = error
             else:
                 if (own := self._writer.origin) and (reason := difference(own, response.origin)):
-                    useless[endpoint] = _OtherCluster(reason, response.origin)
+                    rejections[endpoint] = _OtherCluster(reason, response.origin)
                 elif response.HasField("record"):
                     return response
                 else:
-                    useless[endpoint] = _LogCompacted()
-            if len(useless) == len(self._client.endpoints):
+                    rejections[endpoint] = _LogCompacted()
+            if len(rejections) == len(self._client.endpoints):
                 raise verdict() or ArchiveRefused(_UNSUPPORTED)
             raise Unavailable(_UNSUPPORTED, code="UNAVAILABLE", endpoint=endpoint)
 
@@ -265,11 +267,11 @@ class Archiver:
 
     async def _keep_bases(self) -> None:
         await self._may_delete.wait()
-        is_surveyed, pause_s, tidied = False, RETRY_S, -1
+        is_surveyed, pause_s, cleaned_segment = False, RETRY_S, -1
         while True:
             try:
-                if tidied != self._writer.number or self._problem:  # which may be a full disk
-                    tidied = self._writer.number
+                if cleaned_segment != self._writer.number or self._problem:  # which may be a full disk
+                    cleaned_segment = self._writer.number
                     await self._delete_expired()
                 if not self._problem and self._writer.index is not None:
                     if not is_surveyed:

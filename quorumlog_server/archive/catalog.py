@@ -34,11 +34,11 @@ class Archive:
     def __init__(self) -> None:
         self.files: list[File] = []
         self.header = ArchiveHeader()
-        """The last one that is intact. Its version is 0 if there is none."""
+        """The last intact header. Its version is 0 if there is none."""
         self.began_ms = 0
         self.incarnations: set[int] = set()
         self.last_header = Position()
-        """That of the last segment."""
+        """The position in the header of the last segment."""
         self._last_base = Position()
         self._end: Position | None = None
 
@@ -97,14 +97,14 @@ class Archive:
         return is_restored and self.began_ms >= other.end.time_ms
 
 
-def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str:
-    """Return what shows that `origin` is another cluster than `known`; "" if nothing does."""
+def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str | None:
+    """Return what shows that `origin` is another cluster than `known`; None if nothing does."""
     if origin.cluster_id != known.cluster_id:
         return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
     before = {member.id: member.incarnation for member in known.members}
     if {each.incarnation == before[each.id] for each in origin.members if each.id in before} == {False}:
         return "this cluster has the same id, but all its data directories are new"
-    return ""
+    return None
 
 
 def archives_in(directory: str) -> list[Archive]:

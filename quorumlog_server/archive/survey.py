@@ -79,7 +79,7 @@ class Survey:
         self.files = files
         self.cluster_id = 0
         self._target = target
-        self._start_over()
+        self._reset()
         for done, file in enumerate(self.files):
             try:
                 size_bytes = file.size_bytes()
@@ -88,13 +88,13 @@ class Survey:
                     on_progress("verifying", (done + fraction) / len(self.files))
             except FileNotFoundError:
                 if file.kind != OPEN_SEGMENT:  # it has just expired, and so have all files before it
-                    self._start_over()
+                    self._reset()
             except FileDamaged as error:
                 self.damage.append(str(error))
                 self.ends_in_gap |= file.kind != BASE
         self._finish()
 
-    def _start_over(self) -> None:
+    def _reset(self) -> None:
         self.spans: list[Span] = []
         self.damage: list[str] = []
         self.plan: Plan | None = None

@@ -58,13 +58,13 @@ class Writer:
     anything else."""
 
     def __init__(self, directory: str, segment_s: float) -> None:
-        """`segment_s`: finish each segment after this time at the latest."""
+        """Finish each segment after `segment_s` at the latest."""
         self._directory = directory
         self._segment_s = min(segment_s, SEGMENT_S_MAX)
         self._file: BinaryIO | None = None
         self._opened_s = 0.0
         self.number = 0
-        """That of the newest segment."""
+        """The number of the newest segment."""
         self.directory_id = 0
         self.first_number: int | None = None
         """None if the next segment begins an archive."""

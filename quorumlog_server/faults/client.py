@@ -1,6 +1,6 @@
 """The client of a member's fault injection, and what both sides of the socket share.
 
-It imports little: a command that asks must not load what a member needs.
+It imports little: a command must not load what a member needs.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ gets a line as its answer:
 
 `set` changes what it names, link by link in the given order, and leaves the rest. If anything in it is
 wrong, it changes nothing. A member is named by its name, its id (in hexadecimal) or a peer URL.
-`observe` is `show` with one more field, "raft": see observation.py.
+`observe` is `show` with one more field, "raft": this member's part in Raft, for the live view.
 `compact` drops the applied entries from the Raft log. Its answer has the last of them as "compacted_index".
 """
 
@@ -26,13 +26,27 @@ import asyncio
 import json
 import os
 import socket
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple
 
+from kvstore.store import Store
+from quorumlog_server.entry_descriptions import describe
 from quorumlog_server.faults.client import LINE_BYTES_MAX, SOCKET_NAME, peer_name, socket_path
-from raft import Direction, FaultyTransport, Link, LinkRule, ListenError, LogIndex, NodeId, RaftError
+from raft import (
+    Direction,
+    FaultyTransport,
+    Link,
+    LinkRule,
+    ListenError,
+    LogIndex,
+    Node,
+    NodeId,
+    NodeStatus,
+    RaftError,
+)
+from raft.internal import policy_index
 
 SOCKET_MODE: Final = 0o600
 
@@ -49,10 +63,15 @@ _DIRECTIONS: Final[Mapping[str, tuple[Direction, ...]]] = {
     "in": (Direction.IN,),
 }
 
+OLDEST_ENTRIES_MAX: Final = 8
+NEWEST_ENTRIES_MAX: Final = 48
+"""An observation has at most this many entries, without those in the middle. The oldest show what has
+replaced uncommitted ones."""
+READ_BYTES_MAX: Final = 1024 * 1024
+"""Reading stops at either end after this much data, since the event loop waits meanwhile."""
+
 
 class MemberName(NamedTuple):
-    """The names of a member."""
-
     node_id: NodeId
     name: str
     """Empty while it is unknown."""
@@ -64,7 +83,7 @@ class FaultRequestError(ValueError):
 
 
 class FaultControl:
-    """Carries out the requests."""
+    """Carries out the requests that arrive at the socket."""
 
     def __init__(
         self,
@@ -74,8 +93,8 @@ class FaultControl:
         observe: Callable[[LogIndex], dict[str, Any]],
         compact: Callable[[], Awaitable[LogIndex]],
     ) -> None:
-        """`members` returns all members known now, including this one. `observe` and `compact` carry out
-        those requests."""
+        """Control `transport`. `members` returns all members known now, including this one. `observe` and
+        `compact` carry out those requests."""
         self._compact = compact
         self._observe = observe
         self._own = own
@@ -187,8 +206,8 @@ def _find(text: str, others: Iterable[MemberName]) -> NodeId:
     return found.pop()
 
 
-def _check_keys(given: Mapping[str, Any], allowed: set[str]) -> None:
-    unknown = sorted(given.keys() - allowed)
+def _check_keys(request: Mapping[str, Any], allowed: set[str]) -> None:
+    unknown = sorted(request.keys() - allowed)
     if unknown:
         raise FaultRequestError(f"nothing is called {unknown[0]!r} here: {', '.join(sorted(allowed))}")
 
@@ -223,7 +242,7 @@ def _changed(rule: LinkRule, fields: Mapping[str, Any]) -> LinkRule:
 
 
 class FaultSocket:
-    """The socket. Nothing that a client does can end the member."""
+    """The server on the UNIX socket. Nothing that a client does can end the member."""
 
     def __init__(self, data_dir: str, control: FaultControl) -> None:
         self._data_dir = data_dir
@@ -299,3 +318,77 @@ class FaultSocket:
 
 def _send(writer: asyncio.StreamWriter, answer: Mapping[str, Any]) -> None:
     writer.write(json.dumps(answer, separators=(",", ":")).encode() + b"\n")
+
+
+def observe(node: Node, store: Store, after: LogIndex) -> dict[str, Any]:
+    """Return the state of this member, with its entries after the index `after`. Raises StorageError.
+
+    It is computed on request from what the member has anyway, and sends no message. So it also works in a
+    minority, and costs nothing while nobody asks. The cost of one answer does not grow with the load.
+    """
+    status = node.status()
+    return {
+        "role": "learner" if node.is_learner else status.role.value,
+        "term": status.term,
+        "leader": status.leader,
+        "first_index": status.first_index,
+        "snapshot_index": status.snapshot_index,
+        "last_index": status.last_index,
+        "stable_index": status.stable_index,
+        "commit_index": status.commit_index,
+        "applied_index": status.applied_index,
+        "entries": _entries(node, range(max(after + 1, status.first_index), status.last_index + 1)),
+        "role_changes": [
+            change._asdict() | {"role": change.role.value, "leader_reason": change.leader_reason.name.lower()}
+            for change in node.role_changes
+        ],
+        "members": [
+            {"id": i, "peer_urls": each.peer_urls, "is_learner": each.is_learner, "labels": dict(each.labels)}
+            for i, each in node.members.items()
+        ],
+        "policy": _policy(node),
+        "replication": _replication(node, status),
+        "is_auth_enabled": store.auth.is_enabled,
+    }
+
+
+def _entries(node: Node, indexes: range) -> list[dict[str, Any]]:
+    newest = [*_described(node, reversed(indexes[-NEWEST_ENTRIES_MAX:]))]
+    older = indexes[: len(indexes) - len(newest)]
+    return [*_described(node, older[:OLDEST_ENTRIES_MAX]), *reversed(newest)]
+
+
+def _described(node: Node, indexes: Iterable[LogIndex]) -> Iterator[dict[str, Any]]:
+    read_bytes = 0
+    for index in indexes:
+        if read_bytes >= READ_BYTES_MAX or (entry := node.log_entry(index)) is None:
+            return
+        read_bytes += len(entry.data)
+        yield {"index": index, "term": entry.term, **describe(entry)._asdict()}
+
+
+def _policy(node: Node) -> dict[str, Any] | None:
+    settings = node.acks.settings
+    if not settings.policy.is_on:
+        return None
+    return {
+        "state": settings.state.value,
+        "replicas": settings.policy.requirement.replicas,
+        "rules": [str(rule) for rule in settings.policy.requirement.rules],
+        "on_timeout": settings.policy.on_timeout.value,
+        "is_met": node.ack_stats.health.is_met,
+    }
+
+
+def _replication(node: Node, status: NodeStatus) -> dict[str, Any] | None:
+    """Return how far the members have the log. Only the leader knows that without asking."""
+    if status.leader != status.node_id:
+        return None
+    view = node.acks
+    persisted = {i: member.persisted_index for i, member in view.members.items()}
+    policy = view.settings.policy
+    return {
+        "persisted": [*persisted.items()],
+        "majority_index": view.membership.quorum_index(persisted),
+        "policy_index": policy_index(policy.requirement, view) if policy.is_on else None,
+    }

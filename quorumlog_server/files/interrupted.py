@@ -20,11 +20,11 @@ def unfinished(data_dir: str) -> str | None:
     return next((path for path in kept if os.path.exists(os.path.join(path, IDENTITY))), None)
 
 
-def interruption(data_dir: str) -> str:
-    """Explain that force-new-cluster was interrupted, and what to do; "" if it was not. Without this
+def interruption(data_dir: str) -> str | None:
+    """Explain that force-new-cluster was interrupted, and what to do; None if it was not. Without this
     the directory looks damaged, or unused."""
     if unfinished(data_dir) is None:
-        return ""
+        return None
     return (
         f"{data_dir}: force-new-cluster was interrupted here. What to do: run it again, by quorumlog "
         f"force-new-cluster --data-dir {data_dir}"

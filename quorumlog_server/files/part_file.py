@@ -24,7 +24,7 @@ class PartFileBusy(OSError):
 
 
 class PartFile:
-    """`with PartFile(path) as part: part.file.write(...); part.commit(...)`.
+    """A context manager for one atomic write: write to `file`, and then call `commit`.
 
     Without `commit` nothing is left behind. Raises OSError.
     """

@@ -1,4 +1,4 @@
-"""Moves a member's files out of the way, into a subdirectory of its data directory.
+"""Quarantines a member's files: moves them into a subdirectory of its data directory.
 
     DIR/setting-aside/       once this exists, the move is decided. The files move here one by one
     DIR/set-aside-N/         its name when all have moved: a data directory like any other, never deleted

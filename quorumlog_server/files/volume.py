@@ -1,4 +1,4 @@
-"""Notices that a path has come to lead to another directory, as when a volume is mounted late."""
+"""Detects that a path now refers to another directory, as when a volume is mounted late."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ POLL_INTERVAL_S: Final = 0.5
 
 
 class Volume:
-    """The directory that is at `path` now."""
+    """The identity (device and inode) of the directory at `path`, as of the construction of this object."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -20,7 +20,7 @@ class Volume:
         self._state_inode = _inode(os.path.join(path, "state"))
 
     def has_changed(self) -> bool:
-        """Return whether the path leads elsewhere by now, or nowhere."""
+        """Return whether the path now refers to another directory, or to none."""
         return _inode(self._path) != self._inode
 
     async def wait_hidden(self) -> StorageError:

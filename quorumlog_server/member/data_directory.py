@@ -87,11 +87,11 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
         directory = DataDirectory.open(config.data_dir)
     except WrongIdentity:
         return None  # nobody has used it: this is the first start
-    _warn_root(config.data_dir)
+    _warn_if_root(config.data_dir)
     if not config.is_cluster_given or directory.is_joined:
         return directory
     if config.is_joining or _is_own(config, directory):
-        _warn_of_mix_up(config, directory)
+        _warn_of_other_cluster(config, directory)
         return directory
     directory.close()
     if directory.members[directory.identity.node_id].name == config.name:
@@ -103,7 +103,7 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
     return None  # the caller reopens it under the configured id, and that error names its owner
 
 
-def _warn_root(data_dir: str) -> None:
+def _warn_if_root(data_dir: str) -> None:
     """Warn if root runs a member that belongs to another user, for whom it will not start any more."""
     owner = os.stat(os.path.join(data_dir, IDENTITY)).st_uid
     if owner and os.geteuid() == 0:
@@ -126,13 +126,13 @@ def _is_own(config: ServeConfig, directory: DataDirectory) -> bool:
     return node_id == config.node_id or (own.name == config.name and node_id in ids)
 
 
-def _warn_of_mix_up(config: ServeConfig, directory: DataDirectory) -> None:
+def _warn_of_other_cluster(config: ServeConfig, directory: DataDirectory) -> None:
     """Warn if the directory may belong to another cluster.
 
     Two clusters may have members with the same name, and the same token if nobody chose one.
     """
-    began = {url for member in directory.members.values() for url in member.peer_urls}
-    if began.isdisjoint(url for member in config.members.values() for url in member.peer_urls):
+    initial = {url for member in directory.members.values() for url in member.peer_urls}
+    if initial.isdisjoint(url for member in config.members.values() for url in member.peer_urls):
         logger.warning(
             "%s began with other addresses (%s) than --initial-cluster names. If it is the right directory, "
             "and all members have moved, leave that setting out",
@@ -141,18 +141,18 @@ def _warn_of_mix_up(config: ServeConfig, directory: DataDirectory) -> None:
         )
 
 
-def warn_of_outdated_beginning(config: ServeConfig, directory: DataDirectory) -> None:
+def warn_of_outdated_initial_cluster(config: ServeConfig, directory: DataDirectory) -> None:
     """Warn if --initial-cluster was corrected after the first start. Call this while the cluster has not
     begun: with an outdated list it never will."""
-    began, given = (
+    initial, configured = (
         urls_of_members(member.peer_urls for member in members.values())
         for members in (directory.members, config.members)
     )
-    if config.is_cluster_given and began != given:
+    if config.is_cluster_given and initial != configured:
         logger.warning(
             "%s was made for a cluster of %s, and keeps to that, whatever --initial-cluster says now. What "
             "to do: if that list is wrong, keep this directory aside and start with an empty one, or restore "
             "the backup again",
             config.data_dir,
-            began,
+            initial,
         )

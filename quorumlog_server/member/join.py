@@ -61,10 +61,10 @@ LOG_INTERVAL_S: Final = 10.0
 
 
 class Waiting:
-    """One wait, which is over once `ended` is set."""
+    """The pauses between a member's attempts to join, until `ended` is set."""
 
     def __init__(self, ended: asyncio.Event, on_wait: Callable[[str], None]) -> None:
-        """`on_wait` gets each reason, to tell probes."""
+        """Pass each reason for waiting to `on_wait`, which shows it to probes."""
         self.ended = ended
         self._on_wait = on_wait
         self._logged = ""
@@ -83,14 +83,14 @@ class Waiting:
 
 
 class StoreJoinPolicy:
-    """Implements `raft.bootstrap.JoinPolicy`. A member gets all data, so joining must be no easier than
-    reading it as a client."""
+    """Decides who may join (`raft.bootstrap.JoinPolicy`). A member gets all data, so joining must be no
+    easier than reading it as a client."""
 
     def __init__(self, config: ServeConfig, store: Store) -> None:
         self._config = config
         self._store = store
 
-    def refusal(self) -> str:
+    def refusal(self) -> str | None:
         config = self._config
         if not config.auto_join:
             return "the leader runs without --auto-join: use `member add` or `member replace`"
@@ -100,7 +100,7 @@ class StoreJoinPolicy:
                 "the cluster authenticates its clients, so --auto-join needs TLS between members. Without "
                 "that, use `member add` or `member replace`"
             )
-        return ""
+        return None
 
     def names(self) -> Mapping[NodeId, str]:
         return {node_id: each.name for node_id, each in self._store.published_members().items()}

@@ -1,7 +1,7 @@
 """A member of a cluster, which runs until it is stopped. parts.py has the order of its start.
 
 A member that *stops serving* shuts down as usual. It starts again in the same process, once it has room
-(aside.py) or a new data directory (rejoin.py).
+(out_of_space.py) or a new data directory (rejoin.py).
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Member:
 
     async def _recover(self, error: Exception) -> None:
         """Return when this member can start again, or the process should end. Raises `error` if that is for
-        an operator to cure."""
+        an operator to resolve."""
         config = self._config
         if isinstance(error, SteppedAside):
             cause = error.cause
@@ -96,7 +96,8 @@ class Member:
             yield
 
     async def _sit_out_shortage(self, cause: Cause) -> None:
-        """Stay aside while the others have a leader. Without one, serve reads if a start is impossible."""
+        """Wait for space while the others have a leader. Without one, serve reads if a start is
+        impossible."""
         await self._wait_for_space(cause)
         while self._lacks_space_to_start():
             await self._serve_reads()
@@ -104,7 +105,7 @@ class Member:
                 await self._wait_for_space(cause)
 
     async def _wait_for_space(self, cause: Cause) -> None:
-        """Say why this member has stopped serving, and wait until it should return (aside.py)."""
+        """Say why this member has stopped serving, and wait until it should return (out_of_space.py)."""
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",

@@ -95,7 +95,7 @@ class Step(Enum):
 
 
 class LocalState(NamedTuple):
-    """What a member that has stopped serving knows of itself."""
+    """The log and the disk usage of a member that has stopped serving."""
 
     node_id: int
     last_index: int

@@ -1,4 +1,4 @@
-"""Starts the parts of a member.
+"""Starts the parts of a member, and its background tasks.
 
 The start, in this order, because each step protects the next:
 
@@ -39,11 +39,10 @@ from kvstore.tasks.publication import keep_urls_published, publish_labels, publi
 from kvstore.tasks.space import Space, SpaceLimits, SpaceMonitor
 from kvstore.tasks.state_comparison import StateComparison
 from quorumlog_server.faults.client import COMPACT_TIMEOUT_S, SOCKET_NAME
-from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName
-from quorumlog_server.faults.observation import observe
+from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName, observe
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member.certificates import check_certificates
-from quorumlog_server.member.data_directory import open_directory, warn_of_outdated_beginning
+from quorumlog_server.member.data_directory import open_directory, warn_of_outdated_initial_cluster
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.node import TIGHT_LOG_SHARE, catch_up, start_node
 from quorumlog_server.member.out_of_space import remove_left_over, report_state_size
@@ -84,7 +83,7 @@ async def start_parts(run: Run) -> None:
     if run.faults is not None:
         await start_fault_injection(run, run.faults, node, store)
     if node.status().missing:
-        warn_of_outdated_beginning(config, directory)
+        warn_of_outdated_initial_cluster(config, directory)
     await catch_up(run, node, store)
     run.stack.enter_context(run.host.watching_loop())
     monitor = await serve_clients(run, node, store, probes)

@@ -100,7 +100,7 @@ class MemberProcess(Host):
     """A process that ends with its member, by force if necessary."""
 
     def __init__(self, config: ServeConfig, complain: Callable[[str], None]) -> None:
-        """`complain` gets the reason for a forced end, since no exception reaches the caller then."""
+        """Report the reason for a forced exit to `complain`, since no exception reaches the caller then."""
         self._config = config
         self._complain = complain
         self._member = Member(config, _host=self)

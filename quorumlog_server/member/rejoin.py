@@ -182,8 +182,8 @@ def _cause(error: Exception) -> str:
     return str(error).partition(". What to do: ")[0]
 
 
-def _obstacle(data_dir: str, needed_bytes: int) -> str:
-    """Return why the disk cannot take a new member now, or "". No member is replaced in vain for that."""
+def _obstacle(data_dir: str, needed_bytes: int) -> str | None:
+    """Return why the disk cannot take a new member now; None if it can. This avoids a futile replacement."""
     kept = sorted({*set_aside.directories(data_dir)} - {*set_aside.outdated(data_dir).values()})
     if len(kept) >= SET_ASIDE_MAX:
         return (
@@ -196,7 +196,7 @@ def _obstacle(data_dir: str, needed_bytes: int) -> str:
         set_aside.check_writable(data_dir)
     except OSError as failure:
         return f"{data_dir} cannot be written: {failure.strerror or failure}"
-    return ""
+    return None
 
 
 def _size_bytes(directory: Path) -> int:

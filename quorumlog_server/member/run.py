@@ -31,7 +31,8 @@ not count, since the other members would pay for its failure."""
 
 
 class Host:
-    """A process that outlives its member, such as that of a test. process.py has the one of `serve`.
+    """The hooks into the member's process. These defaults suit one that outlives its member, such as that of
+    a test. process.py has the one of `serve`.
 
     Sockets, clocks and files are not part of this. All layers get them from the event loop and the standard
     library, so that is where the simulator replaces them.
@@ -66,12 +67,14 @@ class EndedEarly(Exception):
 
 
 def is_from_closed_store(error: BaseException) -> bool:
-    """A node that fails closes the store before it reports why, so others may notice that first."""
+    """Return whether an error only says that the store is closed. A failing node closes it before it reports
+    why."""
     return isinstance(error, ApiError) and error.message == SERVER_STOPPED.message
 
 
 class Run:
-    """The first fatal error of any part ends all of them."""
+    """The state that the parts of a running member share. The first fatal error of any part ends all of
+    them."""
 
     def __init__(self, config: ServeConfig, host: Host, reserve: DiskReserve, unready: UnreadyStatus) -> None:
         self.config = config
@@ -86,7 +89,7 @@ class Run:
         self.faults: FaultyTransport | None = None
         """None without --enable-fault-injection: then nothing stands between the node and its network."""
         self.outdated: set[int] = set()
-        """The members that the transport refuses unless they name their release (outdated.py)."""
+        """The members that the transport refuses unless they name their release (`track_outdated`)."""
         self._is_stopping = False
         self._waits_end_s = math.inf
 

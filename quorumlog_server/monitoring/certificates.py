@@ -28,7 +28,7 @@ class Port(StrEnum):
     PEER = "peer"
     COORDINATOR = "coordinator"
     METRICS = "metrics"
-    """Of a coordinator's own process. A member's has the certificates of its client port."""
+    """The metrics port of a standalone coordinator. A member's has the certificates of its client port."""
     STORE = "store"
     """The connections of such a process to etcd."""
 
@@ -43,10 +43,10 @@ class Role(StrEnum):
 
 
 class Certificates:
-    """Follows the same files as the ports of this process."""
+    """The certificates in use. It reloads the same files as the ports of this process."""
 
     def __init__(self, files: Mapping[Port, TlsFiles | None]) -> None:
-        """Raises OSError and ValueError, which name the file."""
+        """Load the files. Raises OSError and ValueError, which name the file."""
         self._contexts = {port: _context(port, each) for port, each in files.items() if each is not None}
 
     def expiring(self) -> Iterator[tuple[Port, Role, Certificate]]:
@@ -67,7 +67,7 @@ class Certificates:
                 yield port, Role.TRUSTED, next_to_expire(trusted[port], time.time())
 
     def metrics(self, peer_tls: PeerTls | None = None) -> list[Metric]:
-        """This blocks: call it in a thread."""
+        """Return the metrics of the expiry dates. This blocks: call it in a thread."""
         # Imported late: it takes 2 MB of memory.
         from prometheus_client.core import GaugeMetricFamily
 

@@ -26,8 +26,8 @@ SCRAPE_CHECK_S_MAX: Final = 1.0
 """The timeout of each check during a metrics scrape. Scrapers give up after a few seconds, and would get no
 metrics at all from a member without a majority."""
 
-Check: TypeAlias = Callable[[], Awaitable[str]]
-"""Returns what is wrong; "" if nothing is."""
+Check: TypeAlias = Callable[[], Awaitable[str | None]]
+"""Returns what is wrong; None if nothing is."""
 
 
 class CheckId(NamedTuple):
@@ -39,8 +39,6 @@ class CheckId(NamedTuple):
 
 
 class Health:
-    """The checks of one member."""
-
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._store = context.store
@@ -60,10 +58,10 @@ class Health:
         """How often /health answered true."""
         self.failures = 0
 
-    async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str:
-        """Return why /health is false; "" if it is true. `excluded`: alarms that do not count."""
+    async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str | None:
+        """Return why /health is false; None if it is true. `excluded`: alarms that do not count."""
         if names := {AlarmType.Name(kind) for kind in alarms.in_force(self._context)}.difference(excluded):
-            reason = f"ALARM {min(names)}"
+            reason: str | None = f"ALARM {min(names)}"
         elif not is_serializable and not self._replica.leader:
             reason = "RAFT NO LEADER"
         else:
@@ -98,33 +96,33 @@ class Health:
 
         return dict(zip(self.checks, await asyncio.gather(*map(passes, self.checks)), strict=True))
 
-    async def _result(self, check: CheckId) -> str:
+    async def _result(self, check: CheckId) -> str | None:
         failure = await self.checks[check]()
         (self.failed if failure else self.passed)[check] += 1
         return failure
 
-    async def _local_read(self) -> str:
+    async def _local_read(self) -> str | None:
         try:
             self._store.get_nowait(KEY)
         except (ApiError, StateError) as error:
             return str(error)
-        return ""
+        return None
 
-    async def _linearizable_read(self) -> str:
+    async def _linearizable_read(self) -> str | None:
         try:
             await self._replica.read_barrier(timeout_s=self._timeout_s)
         except RaftError as error:
             return str(from_raft(error, leader_known=bool(self._replica.leader)))
         return await self._local_read()
 
-    async def _comparison(self) -> str:
+    async def _comparison(self) -> str | None:
         store, replica = self._store, self._replica
         if store.is_lost:
-            return ""
+            return None
         found = differences(store.published_members(), replica.members)
         if replica.node_id in found.wrong:
             return found.describe(replica.node_id)
-        return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.in_force(self._context) else ""
+        return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.in_force(self._context) else None
 
-    async def _vote(self) -> str:
-        return LEARNER_UNSUPPORTED.message if self._replica.is_learner else ""
+    async def _vote(self) -> str | None:
+        return LEARNER_UNSUPPORTED.message if self._replica.is_learner else None

@@ -3,7 +3,7 @@
 They cost a request nothing: the counters exist anyway, and are read only on a scrape. A metric that does
 not apply, such as that of a quota that is not set, is left out, so that alerts on it stay silent.
 
-The other modules here have further metrics, and monitor.py puts all together.
+The counters of the ack policy are named after MySQL's Rpl_semi_sync_source_* status variables.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -335,14 +335,20 @@ def gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(name, text, value=value)
 
 
-def _info(name: str, label: str, value: str) -> Metric:
-    family = GaugeMetricFamily(name, f"1 for the {label} of this member.", labels=[label])
-    family.add_metric([value], 1)
+def gauges(name: str, text: str, labels: Sequence[str], series: Mapping[Any, float]) -> Metric:
+    """Return a gauge with labels. `series` maps each tuple of label values to its value."""
+    family = GaugeMetricFamily(name, text, labels=labels)
+    for values, value in series.items():
+        family.add_metric(values, value)
     return family
 
 
+def _info(name: str, label: str, value: str) -> Metric:
+    return gauges(name, f"1 for the {label} of this member.", [label], {(value,): 1})
+
+
 def counter(name: str, text: str, value: float) -> Metric:
-    """`name` comes without _total, which the format adds."""
+    """Return a counter. `name` comes without _total, which the format adds."""
     metric = Metric(name, text, "counter")
     metric.add_sample(name + "_total", {}, value)
     return metric
@@ -391,12 +397,8 @@ def ack_metrics(context: ApiContext) -> Iterator[Metric]:
 
 
 def _ack_policy(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
-    states = GaugeMetricFamily(
-        _ACK_PREFIX + "policy_state", "1 for the ack policy's state.", labels=["state"]
-    )
-    for state in AckState:
-        states.add_metric([state.value], state is stats.status)
-    yield states
+    states = {(state.value,): state is stats.status for state in AckState}
+    yield gauges(_ACK_PREFIX + "policy_state", "1 for the ack policy's state.", ["state"], states)
     health = stats.health
     if health.is_met is None:
         return
@@ -439,8 +441,6 @@ def _lags(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
 
 
 def _by_member(name: str, text: str, values: Mapping[int, float], names: Mapping[int, str]) -> Metric:
-    """The id keeps the series apart if two members have the same name."""
-    family = GaugeMetricFamily(name, text, labels=["member", "member_id"])
-    for member, value in values.items():
-        family.add_metric([names.get(member, f"{member:x}"), f"{member:x}"], value)
-    return family
+    """Return a gauge for each member. The id keeps the series apart if two members have the same name."""
+    series = {(names.get(member, f"{member:x}"), f"{member:x}"): value for member, value in values.items()}
+    return gauges(name, text, ["member", "member_id"], series)

@@ -90,11 +90,11 @@ class Monitor:
         return text_response(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
 
     async def _health(self, query: Query) -> Response:
-        """As in etcd, `exclude` names alarms to ignore."""
+        """Answer /health. As in etcd, `exclude` names alarms to ignore."""
         reason = await self.health.failure_reason(
             is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
         )
-        text = health_json("false" if reason else "true", reason)
+        text = health_json("false" if reason else "true", reason or "")
         if reason:
             return text_response(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
         return text_response(HTTPStatus.OK, text)

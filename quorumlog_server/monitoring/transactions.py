@@ -1,4 +1,4 @@
-"""Metrics of distributed transactions. The number of their series has a limit."""
+"""Metrics of distributed transactions and workflows. The number of their series has a limit."""
 
 from __future__ import annotations
 
@@ -125,7 +125,8 @@ def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterat
 
 
 def workflow_metrics(workers: Mapping[str, int], functions: Sequence[FunctionLoad]) -> Iterator[Metric]:
-    """`workers` has the number for each service. The coordinator limits the number of services."""
+    """Yield the metrics of workers and functions. `workers` has the number for each service. The coordinator
+    limits the number of services."""
     by_service = GaugeMetricFamily(_WORKFLOW_PREFIX + "workers", "Live workers.", labels=["service"])
     for service, number in workers.items():
         by_service.add_metric([service], number)

@@ -1,7 +1,8 @@
 """Answers probes while a member starts, shuts down, or has stopped serving.
 
-Its client ports then speak only HTTP/1.1. So gRPC clients find it down, and send it nothing: etcd's would not
-retry a write that it refused. Probes, monitors and `quorumlog doctor` still learn why.
+The client ports of a member that has stopped serving speak only HTTP/1.1. So gRPC clients find it down, and
+send it nothing: etcd's would not retry a write that it refused. Probes, monitors and `quorumlog doctor` still
+learn why.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Cause(Enum):
 
 @dataclass(slots=True)
 class UnreadyStatus:
-    """Lasts as long as the process."""
+    """Why a member has stopped serving, and how often. It lasts as long as the process."""
 
     cause: Cause | None = None
     """None while the member serves."""

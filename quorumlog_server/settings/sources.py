@@ -19,7 +19,7 @@ from quorumlog._text import files
 from quorumlog._text.autocorrect import quoted_meant
 from quorumlog._text.typos import did_you_mean
 from quorumlog._text.words import plain
-from quorumlog_server.environment import ENV_PREFIX, given, plain_setting
+from quorumlog_server.environment import ENV_PREFIX, plain_setting, read_variable
 from raft import ConfigError
 
 SWITCH_VALUES: Final = {
@@ -48,8 +48,6 @@ _TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
 
 
 class Option(NamedTuple):
-    """One setting."""
-
     name: str
     """The flag without its dashes, and the key in a file."""
     default: str
@@ -59,13 +57,21 @@ class Option(NamedTuple):
     is_verbatim: bool = False
     """Whether every character counts: a stray space in a name, path or token makes the member a new one."""
 
+    @classmethod
+    def path(cls, name: str, help: str) -> Option:
+        return cls(name, "", help, "PATH", is_verbatim=True)
+
+    @classmethod
+    def switch(cls, name: str, help: str, default: str = "false") -> Option:
+        return cls(name, default, help, is_switch=True)
+
     @property
     def env(self) -> str:
         return ENV_PREFIX + self.name.upper().replace("-", "_")
 
 
 class SourcedValue(NamedTuple):
-    """The value of a setting."""
+    """The text of a setting, and where it comes from."""
 
     text: str
     source: str
@@ -73,7 +79,7 @@ class SourcedValue(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """What is wrong with the settings, and what is probably a mistake."""
+    """The errors and warnings found so far in the settings."""
 
     errors: list[str]
     warnings: list[str]
@@ -165,12 +171,12 @@ def own_settings(
     errors += [
         f"{name}: this setting was removed, since new features switch on by themselves. What to do: unset it"
         for name in _REMOVED_VARIABLES
-        if given(environ, name)
+        if read_variable(environ, name)
     ]
     values = {}
     for option in options:
         flag = getattr(arguments, option.name.replace("-", "_"), None)
-        variable = (given if option.is_verbatim else plain_setting)(environ, option.env)
+        variable = (read_variable if option.is_verbatim else plain_setting)(environ, option.env)
         for found in (flag, variable, from_file.get(option.name)):
             if found is not None:
                 values[option.name] = found if option.is_verbatim else plain(found)

@@ -49,8 +49,8 @@ SPACE_PROBE: Final = Txn((Compare("MOD", MARKER, "<", 0),), (Put(MARKER),))
 
 class EtcdView:
     def __init__(self, name: str, etcd: Client, anonymous: Client | None = None) -> None:
-        """`name` is that of this process. `anonymous` has no credentials, and finds out whether etcd requires
-        a login. It is None if that makes no difference."""
+        """Start with an empty view. `name` is that of this process. `anonymous` has no credentials, and finds
+        out whether etcd requires a login. It is None if that makes no difference."""
         self._anonymous = anonymous
         self._name = name
         self._client = etcd
@@ -130,7 +130,8 @@ class EtcdView:
                     yield f"http://{address_of(url, may_be_https=True)}"
 
     async def observe(self) -> Cluster:
-        """Implements `coordinator.cluster.Observer`. Raises NotFound if this process may not know."""
+        """Return the current view (`coordinator.cluster.Observer`). Raises NotFound if this process may not
+        know."""
         refusals = [error for error in self._errors.values() if isinstance(error, RequestRefused)]
         if refusals and not self.statuses:
             raise NotFound(f"etcd does not tell this process the state of its members: {refusals[0].message}")

@@ -148,7 +148,7 @@ async def ask(world: World, path: str, method: str = "GET", **path_params: str) 
 
 
 async def check_all_else_works(world: World, key: str) -> None:
-    own = keys.gid_in(key) if schema.kind_of(key) else ""
+    own = (keys.gid_in(key) or "") if schema.kind_of(key) else ""
     gids = {"done", "slow", "long", "tcc", "flow", "legacy"} - {own}
     is_index = key.startswith((keys.STATUS, keys.MODEL))
     for found in ((await ask(world, "/v1/transactions"))["transactions"], await ask(world, "/v1/export")):
@@ -187,7 +187,7 @@ def damage(write: Write, key: str, caplog, *, while_running: bool) -> None:
 
 def test_every_kind_of_record_is_covered_and_readable():
     items, _ = populated()
-    assert {key: schema.problem(key, item.value) for key, item in items.items()} == dict.fromkeys(items, "")
+    assert {key: schema.problem(key, item.value) for key, item in items.items()} == dict.fromkeys(items)
     assert {*map(schema.kind_of, items)} == {*schema._KINDS}
 
 

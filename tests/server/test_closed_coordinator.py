@@ -50,7 +50,7 @@ def test_what_is_required_before_and_after_auth_enable(
     flags += [f"--coordinator-trusted-ca-file={authority}"] if authority else []
     config = config_for(tmp_path, *flags).coordinator
     for requires_login, required in (False, before), (True, after):
-        assert config.store_requires(requires_login, coordinator.startswith("https")) == required
+        assert config.store_requires(requires_login, coordinator.startswith("https")) == (required or None)
         assert config.is_closed(requires_login) == bool(required)
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorumlog_server.faults import observation
+from quorumlog_server.faults import control
 from raft import AckPolicy, AckRequirement
 from raft.transport.memory_network import DROP
 from tests.support.raft.cluster import Cluster, until
@@ -23,7 +23,7 @@ async def cluster(tmp_path):
 
 
 def observe(node, after=0):
-    return json.loads(json.dumps(observation.observe(node, STORE, after)))
+    return json.loads(json.dumps(control.observe(node, STORE, after)))
 
 
 def indexes(node, after):
@@ -44,12 +44,12 @@ async def test_an_answer_is_bounded(cluster, monkeypatch):
     for _ in range(8):
         await add(node)
     last = node.status().last_index
-    monkeypatch.setattr(observation, "OLDEST_ENTRIES_MAX", 2)
-    monkeypatch.setattr(observation, "NEWEST_ENTRIES_MAX", 3)
+    monkeypatch.setattr(control, "OLDEST_ENTRIES_MAX", 2)
+    monkeypatch.setattr(control, "NEWEST_ENTRIES_MAX", 3)
     assert indexes(node, -5) == [1, 2, last - 2, last - 1, last]
     assert indexes(node, last - 4) == [last - 3, last - 2, last - 1, last]
     assert indexes(node, last) == indexes(node, 10**30) == []
-    monkeypatch.setattr(observation, "READ_BYTES_MAX", 1)
+    monkeypatch.setattr(control, "READ_BYTES_MAX", 1)
     assert indexes(node, 0) == [1, last]
 
 

@@ -20,11 +20,4 @@ Neither needs etcd's progress notifications, which can overtake events before 3.
     etcd is full                      the same, but `delete_range` works
     etcd was restored from a backup   its revisions mean something else now: the process must start again
     the process dies                  the mirror is gone. All that counts is in etcd
-
-kv           the interface, with group commit
-txns         which writes share a txn, and how it stays within etcd's limits
-mirror       loading and watching
-pages        reads all keys, a few megabytes at a time
-sorted_map   where the mirror keeps its keys
-registry     service discovery for participants
 """

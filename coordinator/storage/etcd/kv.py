@@ -26,7 +26,7 @@ from kvstore.client import Client, ClientError, Compare, Delete, Header, Operati
 from quorumlog._protocol.pacing import Pacer, Round
 
 TIMEOUT_S: Final = 3.0
-"""For a request to etcd, and again for its event. It is long enough for an election."""
+"""The timeout for a request to etcd, and again for its event. It is long enough for an election."""
 HEARTBEAT_TIMEOUT_S: Final = 5.0
 """How long an executor may be silent. It outlasts a heartbeat that times out at a frozen member of etcd, or
 whose event comes late. On our own store, a process and its member fail together."""
@@ -56,10 +56,10 @@ class _PendingWrite(NamedTuple):
 
 
 class EtcdKV:
-    """Implements `coordinator.storage.kv.KV`. Call `load`, and keep `run` running while it is in use."""
+    """A `KV` on an etcd cluster, with a client that is open. Call `load`, and keep `run` running while it is
+    in use."""
 
     def __init__(self, client: Client) -> None:
-        """`client` must be open."""
         self._client = client
         self._mirror = Mirror(client)
         self._waiting: list[_PendingWrite] = []
@@ -121,7 +121,7 @@ class EtcdKV:
         return await pending.revision
 
     async def delete_range(self, start: str, end: str) -> None:
-        """Implements `coordinator.storage.kv.DeleteRange`. A full etcd 3.5.1 refuses even a txn of deletes.
+        """Delete a range without a txn (`DeleteRange`). A full etcd 3.5.1 refuses even a txn of deletes.
 
         This cannot put the marker, so the `catch_up` of other processes does not wait for it.
         """

@@ -63,7 +63,6 @@ class SortedMap:
         return None if row is None else Item(*row)
 
     def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
-        """As in `coordinator.storage.kv.KV`."""
         query = (
             "SELECT * FROM items WHERE key >= ? AND key < ? ORDER BY key DESC LIMIT ?"
             if backwards
@@ -97,10 +96,12 @@ class _Follower(NamedTuple):
 
 
 class Mirror:
+    """Loads the keys once, and keeps them up to date from one watch."""
+
     def __init__(self, client: Client) -> None:
         self.items = SortedMap()
         self.revision = 0
-        """`items` has all changes up to this one, and the followers have received them."""
+        """The revision up to which `items` has all changes, and the followers have received them."""
         self.cluster_id = 0
         self._client = client
         self._followers: list[_Follower] = []
@@ -115,7 +116,6 @@ class Mirror:
         self.items.close()
 
     def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
-        """As in `coordinator.storage.kv.KV`."""
         follower = _Follower(prefix, receive, tuple(ignored))
         self._followers.append(follower)
         return lambda: self._followers.remove(follower)

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from quorumlog._text.typos import did_you_mean
 from quorumlog._text.words import unquoted
-from quorumlog_server.environment import BYTE_ORDER_MARK, given
+from quorumlog_server.environment import BYTE_ORDER_MARK, read_variable
 from quorumlog_server.files.etcd_data import check_left_behind
 from quorumlog_server.migrations import MARKER_NAME, has_member, ignores_variables
 from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, variable_of
@@ -138,7 +138,7 @@ def data_dir_of(values: Mapping[str, str]) -> str:
 def _variables(environ: Mapping[str, str]) -> dict[str, SourcedValue]:
     """Return the variables that name a flag. Others are not etcd's: Kubernetes sets ETCD_PORT, for one."""
     environ = {name.removeprefix(BYTE_ORDER_MARK): text for name, text in environ.items()}
-    texts = {name: given(environ, variable_of(name)) for name in (_CONFIG_FILE, *FLAGS)}
+    texts = {name: read_variable(environ, variable_of(name)) for name in (_CONFIG_FILE, *FLAGS)}
     return {
         name: SourcedValue(text, variable_of(name)) for name, text in texts.items() if text and unquoted(text)
     }

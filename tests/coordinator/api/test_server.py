@@ -7,9 +7,8 @@ import json
 
 import pytest
 
-from coordinator.api.app import Settings, build_server
+from coordinator.api.app import Server, Settings, build_server
 from coordinator.api.messages import Request, Response
-from coordinator.api.server import Server
 from tests.support.coordinator.world import World
 from tests.support.http_client import GET, HOST, LAST, POST, connected
 
@@ -34,7 +33,7 @@ async def test_errors_of_the_server_say_what_was_applied(sent: bytes, status: in
 
 
 async def test_a_connection_too_many_may_be_retried(monkeypatch) -> None:
-    monkeypatch.setattr("coordinator.api.server.CONNECTIONS_MAX", 0)
+    monkeypatch.setattr("coordinator.api.app.CONNECTIONS_MAX", 0)
     async with connected(Server(lambda _: fail)) as (reader, _):
         head, _, body = (await reader.read()).partition(b"\r\n\r\n")
     assert (int(head.split()[1]), json.loads(body)["retry"]) == (429, True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from coordinator import coordinator, payloads, runtime, schedules
-from coordinator.api import bodies, dtm, dtm_admin, server
+from coordinator.api import app, bodies, dtm, dtm_admin
 from coordinator.participants import channels, client
 from coordinator.storage import records, topics
 from coordinator.storage.workflows import OUTCOMES_BYTES_MAX, OUTCOMES_MAX
@@ -20,9 +20,9 @@ from quorumlog_server.archive import archiver, survey, writer
 from tests.support import ROOT
 
 LIMITS = [
-    [server.CONNECTIONS_MAX],
+    [app.CONNECTIONS_MAX],
     [bodies.REQUEST_BYTES_MAX],
-    [server.BODIES_BYTES_MAX],
+    [app.BODIES_BYTES_MAX],
     [dtm.WAITS_MAX],
     [runtime.UNFINISHED_MAX],
     [runtime.SUSPENDED_MAX],

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.participants.concurrency_limit import INITIAL_LIMIT
+from coordinator.participants.circuit_breaker import INITIAL_LIMIT
 from coordinator.participants.protocol import Answer
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write

@@ -14,8 +14,7 @@ from coordinator.participants.admission import (
     THROTTLE_INTERVAL_S,
     Admission,
 )
-from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S
-from coordinator.participants.concurrency_limit import INITIAL_LIMIT
+from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S, INITIAL_LIMIT
 from coordinator.participants.protocol import Answer
 from coordinator.transaction import Result
 from tests.support.clock import Clock

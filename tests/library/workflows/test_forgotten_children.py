@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from coordinator.operations.purge import purge
+from coordinator.execution.removals import purge
 from coordinator.storage import records
 from coordinator.storage.journals import Parents
 from coordinator.storage.queries import Page

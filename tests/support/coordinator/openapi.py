@@ -14,8 +14,8 @@ from typing import Any
 from urllib.parse import unquote
 
 from coordinator.api.answers import answer_error
+from coordinator.api.app import Server
 from coordinator.api.messages import Request, Response
-from coordinator.api.server import Server
 from coordinator.errors import CoordinatorError
 from tests.support import ROOT
 
