@@ -7,7 +7,7 @@ from raft.core.changes import unsatisfiable_reasons
 from raft.core.errors import InvariantViolation
 from raft.core.placement import LeaderReason
 from raft.runtime.membership.members import check_peer_urls, logged_members, logged_membership
-from raft.runtime.offline_log import LoggedCommand, logged_commands
+from raft.runtime.offline_log import LoggedCommand, StateLost, logged_commands
 from raft.semisync.stats import WAIT_BUCKETS_MS, AckCounters, AckStats
 from raft.storage.durations import BOUNDS_S, Durations
 from raft.storage.last_append import machine_s
@@ -27,6 +27,7 @@ __all__ = [
     "InvariantViolation",
     "LeaderReason",
     "LoggedCommand",
+    "StateLost",
     "TransportStats",
     "address_of",
     "check_can_listen",

@@ -311,9 +311,10 @@ def _salvage_hint(args: argparse.Namespace, error: Exception) -> str:
     """Return advice if the member's state may be to blame for `error`."""
     from kvstore.state import ValueUnavailable
     from kvstore.storage.errors import StateCorrupt
+    from raft.internal import StateLost
 
-    is_damaged = isinstance(error, StateCorrupt) or isinstance(error.__cause__, ValueUnavailable)
-    if not args.salvage and (is_damaged or "the state is lost" in str(error)):
+    is_damaged = isinstance(error, StateCorrupt | StateLost) or isinstance(error.__cause__, ValueUnavailable)
+    if not args.salvage and is_damaged:
         return ". If no other member is left, --salvage saves what is intact"
     return ""
 

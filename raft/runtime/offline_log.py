@@ -57,6 +57,10 @@ def _commands(entries: list[LogEntry]) -> Iterator[Command]:
             yield VersionedCommand.of(command, version) if version else command
 
 
+class StateLost(StorageError):
+    """The state is lost, and the log does not reach back far enough to rebuild it."""
+
+
 class ReplayedLog(NamedTuple):
     """The result of `replay_log`: which entries the state now contains."""
 
@@ -93,7 +97,7 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     applied = machine.applied_index
     terms = found.scan.terms if found.scan is not None else TermRuns()  # it was never started
     if applied < terms.first_index - 1 or getattr(machine, "is_lost", False):
-        raise StorageError(
+        raise StateLost(
             f"the state is lost, and the log in {found.path}, which begins at entry {terms.first_index}, "
             "cannot rebuild it. What to do: use the data directory of another member, or a backup"
         )
