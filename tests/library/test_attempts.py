@@ -10,8 +10,7 @@ import pytest
 from quorumlog.errors import Unavailable
 from quorumlog.http import NO_ANSWER_IN_TIME, HttpClient, Reply
 from quorumlog.io import LoopIo
-from quorumlog.nodes import Nodes
-from quorumlog.routing import Router
+from quorumlog.nodes import Nodes, Router
 from tests.library.workflows.world import virtually
 
 URL = "http://127.0.0.1:1"

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from quorumlog import Coordinator, Saga, routing
+from quorumlog import Coordinator, Saga, nodes
 from quorumlog.http import HttpClient, Reply
 from quorumlog.tls import TlsFiles
 from quorumlog.tries import TRY_TIMEOUT_S
@@ -32,7 +32,7 @@ def silent(monkeypatch) -> set[str]:
         await asyncio.sleep(ANSWER_S)
         return Reply(200, '{"dtm_result": "SUCCESS"}')
 
-    routing._health_of.cache_clear()
+    nodes._health_of.cache_clear()
     monkeypatch.setattr(HttpClient, "request", request)
     return urls
 

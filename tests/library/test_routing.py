@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from quorumlog import http, names, routing
+from quorumlog import http, names
 from quorumlog.io import BlockingIo, LoopIo, run
 from quorumlog.nodes import Nodes
 from tests.support.ports import free_port
@@ -48,7 +48,7 @@ class Node:
 @pytest.fixture
 async def nodes(monkeypatch):
     for name in "CHECK_INTERVAL_S", "SUSPECT_AFTER_S", "FRESH_S":
-        monkeypatch.setattr(routing, name, 0.01)
+        monkeypatch.setattr(f"quorumlog.nodes.{name}", 0.01)
     monkeypatch.setattr(http, "LATE_POLL_S", 0.01)
     names.host_named.cache_clear()
     port = free_port()
@@ -99,7 +99,7 @@ async def test_the_process_avoids_a_failed_node_until_it_works_again(nodes, ask,
     await ask()
     assert await ask(late_s=60) != nodes[0].address
     nodes[0].answers.set()
-    monkeypatch.setattr(routing, "RECHECK_AFTER_S", 0)
+    monkeypatch.setattr("quorumlog.nodes.RECHECK_AFTER_S", 0)
     async with asyncio.timeout(30):
         while await ask(late_s=60) != nodes[0].address:
             pass
@@ -108,7 +108,7 @@ async def test_the_process_avoids_a_failed_node_until_it_works_again(nodes, ask,
 @pytest.mark.parametrize("check_status", [200, 404, 503], ids=["slow request", "no such route", "election"])
 async def test_a_request_stays_if_no_node_is_better(nodes, ask, monkeypatch, check_status: int) -> None:
     if check_status != 503:
-        monkeypatch.setattr(routing, "SUSPECT_AFTER_S", 30)
+        monkeypatch.setattr("quorumlog.nodes.SUSPECT_AFTER_S", 30)
     for node in nodes:
         node.stall(check_status)
     asked = ask()

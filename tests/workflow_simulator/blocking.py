@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from quorumlog import SyncWorkflow, SyncWorkflowClient, Workflow
 from quorumlog.workflows.blocking import _as_coroutine
-from quorumlog.workflows.runtime.frameworks import Applications
+from quorumlog.workflows.runtime.environment import Applications
 from tests.workflow_simulator import programs, workers
 from tests.workflow_simulator.interpreter import Interpreter
 

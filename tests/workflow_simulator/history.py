@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordinator.storage import encoding, journals, keys, workflows
 from coordinator.testing.cluster import UNIX_MS
-from quorumlog.workflows.determinism.unusable_results import MARK
+from quorumlog.workflows.determinism.mutations import MARK
 from tests.support.coordinator.unpacked import unpacked
 from tests.workflow_simulator.loop import PROCESS, now
 from tests.workflow_simulator.programs import MISTAKES

@@ -20,7 +20,7 @@ from quorumlog.workflows import client, signals
 from quorumlog.workflows.determinism import inputs
 from quorumlog.workflows.determinism.comparison import AmbiguousSteps
 from quorumlog.workflows.determinism.divergence import Divergence
-from quorumlog.workflows.determinism.unusable_results import MARK, UnusableResults
+from quorumlog.workflows.determinism.mutations import MARK, UnusableResults
 from quorumlog.workflows.execution import attempts, execution
 from quorumlog.workflows.execution.attempts import Attempts
 from quorumlog.workflows.execution.children import Children
@@ -29,7 +29,7 @@ from quorumlog.workflows.execution.rollback import Rollback
 from quorumlog.workflows.journal.journal import Journal
 from quorumlog.workflows.replay.inbox import Inbox
 from quorumlog.workflows.replay.replay import Replay
-from quorumlog.workflows.runtime.thread_pool import StepThreads
+from quorumlog.workflows.runtime.environment import StepThreads
 from quorumlog.workflows.steps.branches import Branch
 from quorumlog.workflows.steps.executors import Jobs
 from quorumlog.workflows.steps.step import Invocation

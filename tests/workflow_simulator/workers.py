@@ -8,14 +8,13 @@ from contextvars import copy_context
 from coordinator.testing.cluster import UNIX_MS
 from quorumlog import OutcomeUnknown, Unavailable, WorkflowClient
 from quorumlog.http import Reply
-from quorumlog.routing import Node
+from quorumlog.nodes import Node
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
 from quorumlog.workflows.execution.execution import Execution
 from quorumlog.workflows.execution.state import CALLER
 from quorumlog.workflows.journal.connection import HttpTransport
-from quorumlog.workflows.runtime.environment import RealEnvironment
-from quorumlog.workflows.runtime.thread_pool import StepThreads
+from quorumlog.workflows.runtime.environment import RealEnvironment, StepThreads
 from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
 from tests.workflow_simulator.loop import PROCESS, Process, now

@@ -1,4 +1,4 @@
-"""`python -m quorumlog`: the same as the command `quorumlog`."""
+"""Runs the command `quorumlog` as `python -m quorumlog`."""
 
 import sys
 

@@ -38,7 +38,7 @@ class QueuedWriter(io.RawIOBase):
     """Writes to a file descriptor from a thread. `write` never blocks, and takes whole lines."""
 
     def __init__(self, descriptor: int, formatter: logging.Formatter) -> None:
-        """`formatter` formats the warning that takes the place of lost lines."""
+        """Start the thread. `formatter` formats the warning that takes the place of lost lines."""
         self.lost_lines = 0
         self._reported_lines = 0
         self._descriptor = descriptor
@@ -95,7 +95,7 @@ class QueuedWriter(io.RawIOBase):
         return not self._queue and not self._is_writing
 
     def _drop_oldest(self, bytes_max: int) -> None:
-        """The newest write is kept, whatever its size."""
+        """Shrink the queue to `bytes_max`. The newest write is kept, whatever its size."""
         while self._queued_bytes > bytes_max and len(self._queue) > 1:
             self.lost_lines += self._pop().count(b"\n")
 

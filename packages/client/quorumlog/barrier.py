@@ -299,9 +299,7 @@ class Barrier:
         if it is running at this moment.
 
         Args:
-            connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
-                engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
-                asynchronous, await the result.
+            connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
         Raises:
             Refused: An attempt with the same fingerprint and other payloads has committed, and the cluster
@@ -322,7 +320,7 @@ class Barrier:
     async def was_committed_on(self, database: Database) -> bool:
         """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work stands."""
 
-        async def look(database: Database) -> bool | IdReused:
+        async def query_rows(database: Database) -> bool | IdReused:
             message = Barrier(
                 self._gid, "msg", "00", "msg", digest=self._digest, fingerprint_hash=self._fingerprint_hash
             )
@@ -340,7 +338,7 @@ class Barrier:
                 return IdReused(attempt_refusal(self._digest, message.earlier_digest))
             return row is not None and row.reason == "msg"
 
-        if isinstance(answer := await transact(database, look), IdReused):
+        if isinstance(answer := await transact(database, query_rows), IdReused):
             raise answer
         return answer
 
@@ -479,21 +477,21 @@ class Barrier:
     def _reused(self, refusal: str) -> _Row:
         return _Row(_REUSED, f"{CONFLICT}: {refusal}" if self._op in ("cancel", "rollback") else refusal)
 
-    def _refusal_of_other_attempt(self, rows: Mapping[str, _Row]) -> str:
-        """Return why this call cannot go on from the work of an attempt with other payloads; "" if it can."""
+    def _refusal_of_other_attempt(self, rows: Mapping[str, _Row]) -> str | None:
+        """Return why this call cannot build on an attempt with other payloads, or None."""
         if not self.earlier_digest:
-            return ""
+            return None
         if self._op in redeliveries.LOOKED_UP_OPS and self._op in rows:
             is_reported = self._can_look_up and not self._is_action_done
-            return attempt_refusal(self._digest, self.earlier_digest) if is_reported else ""
+            return attempt_refusal(self._digest, self.earlier_digest) if is_reported else None
         if ("confirm" if self._op == "try" else self._op) in rows:  # no work is left that needs the payload
-            return ""
+            return None
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
-    async def _list_steps(self, database: Database) -> str:
+    async def _list_steps(self, database: Database) -> str | None:
         """Return a workflow's steps from before a restore, if the call asks for them and there are any."""
         if not self._list_before_unix_s:
-            return ""
+            return None
         prefix = step_rows.generation_prefix(self._branch_id)
         found = await database.select(
             "SELECT branch_id, op, reason, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
@@ -515,14 +513,14 @@ class Barrier:
             for branch_id, op, reason, kind in found
             if op == "action" and self._identity.has_same_content(_identity_in(kind))
         }
-        return step_rows.listing(sorted(steps)) if steps or self._only_lists else ""
+        return step_rows.listing(sorted(steps)) if steps or self._only_lists else None
 
-    async def refusal_after_restore(self, database: Database) -> str:
-        """Internal: return why a first call could repeat or undo work from before a restore; "" if not."""
+    async def refusal_after_restore(self, database: Database) -> str | None:
+        """Internal: return why a first call could repeat or undo work from before a restore; None if not."""
         if not self._restored_unix_s or self._op == "confirm":
-            return ""
+            return None
         if self._trans_type == "xa" and await database.is_serializable():
-            return ""  # the read would wait for prepared branches, or keep this one from being prepared
+            return None  # the read would wait for prepared branches, or keep this one from being prepared
         found = await database.select(
             "SELECT branch_id, op, trans_type, created_unix_s FROM dtm_barrier WHERE gid = ? AND reason = op",
             self._gid,
@@ -530,9 +528,9 @@ class Barrier:
         undone = {branch_id for branch_id, op, _, _ in found if op in _COMPENSATES}
         older = [kind for each, _, kind, at in found if at < self._restored_unix_s and each not in undone]
         if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
-            return BEFORE_RESTORE if older else ""
+            return BEFORE_RESTORE if older else None
         if all(self._identity.has_same_content(_identity_in(kind)) for kind in older):
-            return ""  # its steps have the same numbers
+            return None  # its steps have the same numbers
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
@@ -658,9 +656,7 @@ def create_table(connection: Source) -> Awaitable[None] | None:
     ones, so a table that DTM's client created does not work.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
@@ -680,9 +676,7 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
     transaction can take, including one that waits for an operator.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         older_than_s: The minimum age of the rows in seconds. Defaults to 90 days.
 
     Raises:

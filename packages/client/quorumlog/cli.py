@@ -28,10 +28,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(_WITHOUT_SERVER, file=sys.stderr)
         return 1
     name, *rest = arguments
-    if argv is None and isinstance(given := sys.stdout, io.TextIOWrapper) and given.write_through:
+    if argv is None and isinstance(stdout := sys.stdout, io.TextIOWrapper) and stdout.write_through:
         # With PYTHONUNBUFFERED, Python drops the rest of a short write, and reports nothing.
-        buffered = io.BufferedWriter(io.FileIO(given.fileno(), "w", closefd=False))
-        sys.stdout = io.TextIOWrapper(buffered, given.encoding, given.errors, line_buffering=True)
+        buffered = io.BufferedWriter(io.FileIO(stdout.fileno(), "w", closefd=False))
+        sys.stdout = io.TextIOWrapper(buffered, stdout.encoding, stdout.errors, line_buffering=True)
     command = import_module(f".{_PACKAGES[name]}.command", __package__)
     status: int = command.main(rest, f"python -m quorumlog {name}")
     return status

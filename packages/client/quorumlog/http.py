@@ -102,7 +102,7 @@ class _Deadline(NamedTuple):
 
 
 def _is_deadline(error: Exception) -> bool:
-    """A connection that TCP has given up on also raises TimeoutError, but with an error number."""
+    """Return whether our own deadline has passed. The TimeoutError of TCP has an error number."""
     return isinstance(error, TimeoutError) and error.errno is None
 
 
@@ -174,7 +174,7 @@ class HttpClient:
     """A pool of connections to any number of servers. It does not follow redirects. Close it after use."""
 
     def __init__(self, io: Io, tls: ClientTls | None = None) -> None:
-        """Without `tls`, it trusts the system's certificate authorities, and presents no certificate."""
+        """Create a pool. Without `tls`, it trusts the system's CAs, and presents no certificate."""
         self._io = io
         self._tls = tls
         self._prepare = lru_cache(maxsize=16)(_prepare)

@@ -54,7 +54,7 @@ DEFAULT_URLS: Final = "http://127.0.0.1:36789,http://127.0.0.1:36799,http://127.
 TIMEOUT_S: Final = 30.0
 
 _BASE_URL: Final = re.compile(r"https?://(\[[^\]/@]+\]|[^\s\[\]/:@?#]+)(:\d*)?", re.I)
-_GOES_BACK: Final = {"aborting": RollingBack, "failed": RolledBack}
+_ROLLBACK_ERRORS: Final = {"aborting": RollingBack, "failed": RolledBack}
 
 logger = logging.getLogger("quorumlog.client")
 
@@ -173,10 +173,7 @@ class Coordinator:
             RolledBack: The saga failed, and is compensated. The subclass `RollingBack` means that
                 compensations are still running after a few seconds, and `Stopped` that an operator stopped
                 it.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+            Rejected, Unavailable, OutcomeUnknown: As for `submit`.
         """
         return await self._post("submit", saga.to_wire() | {"wait_result": True})
 
@@ -198,10 +195,7 @@ class Coordinator:
                 `RollingBack`.
             AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
                 raised on entry, so the block does not run again.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+            Rejected, Unavailable, OutcomeUnknown: As for `submit`.
         """
         transaction = transaction or Tcc()
         tries = Tries(transaction, self._nodes, self._keys, self.register)
@@ -226,10 +220,7 @@ class Coordinator:
                 `RollingBack`.
             AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
                 raised on entry, so the block does not run again.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+            Rejected, Unavailable, OutcomeUnknown: As for `submit`.
         """
         transaction = transaction or Xa()
         async with self._decided(transaction, Branches(transaction, self._nodes, self._keys)) as branches:
@@ -340,9 +331,9 @@ class Coordinator:
 
         Return the result, and the digest of the attempt that has committed.
         """
-        stated = message._fingerprint_hash()
+        hashed = message._fingerprint_hash()
         barrier = partial(
-            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=stated
+            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=hashed
         )
 
         async def commit() -> tuple[Json, str]:
@@ -426,7 +417,7 @@ class Coordinator:
         return read_ack(ack_field_of(await self._request(path, body, denied)), body["gid"])
 
     async def _request(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Reply:
-        """`denied` is raised if the coordinator refuses the client's token, or its lack of one."""
+        """Post a request, and raise the error for a rejection: `denied`, if the token is refused."""
         try:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
@@ -449,8 +440,8 @@ class Coordinator:
                 raise Stopped(body["gid"], reason or "by an operator")
             if status in ("submitted", "succeed"):
                 raise AlreadyCommitted(body["gid"], f"it has already committed (current status '{status}')")
-            if status in _GOES_BACK:
-                rollback = _GOES_BACK[status](body["gid"], reason or f"its status was {status}")
+            if status in _ROLLBACK_ERRORS:
+                rollback = _ROLLBACK_ERRORS[status](body["gid"], reason or f"its status was {status}")
                 if isinstance(content, dict):
                     rollback.may_be_committed = content.get("may_be_committed", rollback.may_be_committed)
                 raise rollback
@@ -513,26 +504,7 @@ class SyncCoordinator:
         timeout_s: float = TIMEOUT_S,
         signing_secret: Secrets = None,
     ) -> None:
-        """Create a client. It connects on first use.
-
-        Args:
-            urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
-                environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
-            token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
-                is set.
-            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
-                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
-            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
-                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
-            timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
-                node accepts connections, requests fail after five seconds, and later ones fail at once.
-            signing_secret: One or more secrets that sign the calls of `tcc` and `xa` blocks. Defaults to the
-                environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
-
-        Raises:
-            ValueError: A URL, the token, a secret or a certificate file is invalid, or `timeout_s` is not
-                positive.
-        """
+        """Create a client, which connects on first use. The arguments are those of `Coordinator`."""
         self._coordinator = BlockingCoordinator(
             urls,
             token=token,
@@ -556,26 +528,14 @@ class SyncCoordinator:
     def submit(self, saga: Saga) -> Ack:
         """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
 
-        Raises:
-            RolledBack: The same saga was submitted before, and has failed.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+        The exceptions are those of `Coordinator.submit`.
         """
         return run_outside_loop(self._coordinator.submit(saga))
 
     def run(self, saga: Saga) -> Ack:
         """Submit `saga`, and wait until all its steps have succeeded.
 
-        Raises:
-            RolledBack: The saga failed, and is compensated. The subclass `RollingBack` means that
-                compensations are still running after a few seconds, and `Stopped` that an operator stopped
-                it.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+        Raises `RolledBack` if the saga fails. `Coordinator.run` lists the other exceptions.
         """
         return run_outside_loop(self._coordinator.run(saga))
 
@@ -589,18 +549,7 @@ class SyncCoordinator:
         When the block ends, the coordinator confirms all branches in the background. If the block raises, or
         a try has not succeeded, it cancels them all.
 
-        Args:
-            transaction: The id and options. Defaults to `Tcc()`.
-
-        Raises:
-            RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
-                `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
-                raised on entry, so the block does not run again.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+        The argument and the exceptions are those of `Coordinator.tcc`.
         """
         with _blocking(self._coordinator.tcc(transaction)) as tries:
             yield SyncTries(tries)
@@ -615,18 +564,7 @@ class SyncCoordinator:
         When the block ends, the coordinator commits all branches in the background. If the block raises, or a
         branch is not prepared, it rolls them all back.
 
-        Args:
-            transaction: The id and options. Defaults to `Xa()`.
-
-        Raises:
-            RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
-                `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
-                raised on entry, so the block does not run again.
-            Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
-            OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+        The argument and the exceptions are those of `Coordinator.xa`.
         """
         with _blocking(self._coordinator.xa(transaction)) as branches:
             yield SyncBranches(branches)
@@ -634,25 +572,8 @@ class SyncCoordinator:
     def send(self, message: Message, connect: Source, work: Work) -> Json:
         """Run `work` in a local database transaction, and have `message` delivered if that commits.
 
-        Args:
-            message: The calls to make. They are made in the background.
-            connect: The service's database, which must be synchronous: a function that opens a connection,
-                such as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
-                `django.db.connection`. It needs the table of `create_table`.
-            work: Called with a cursor, connection or session. It returns a JSON value, and must neither
-                commit nor roll back. It takes effect at most once for each message id.
-
-        Returns:
-            The result of `work`. A retry with the same id returns the recorded result.
-
-        Raises:
-            AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
-            OutcomeUnknown: It is open whether the message is stored, or whether an earlier attempt commits.
-                `work` has not run. Retry with the same id.
-            TransactionError: The coordinator did not accept the message. Usually `work` has not run.
-            Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
-                delivered. Only if the database stops responding, its standby may lack the commit, or the
-                caller is interrupted, is the outcome open until the coordinator checks back.
+        The arguments, the result and the exceptions are those of `Coordinator.send`. The database must be
+        synchronous.
         """
         return run_outside_loop(self._coordinator.send(message, connect, work))
 
@@ -712,14 +633,14 @@ def nodes_at(
     return Nodes(io, found, token, timeout_s, tls)
 
 
-def urls_of(given: str | Sequence[str] | None) -> list[str]:
+def urls_of(setting: str | Sequence[str] | None) -> list[str]:
     """Return the base URLs for this setting, by default from the environment. Raises ValueError."""
-    return parse_urls(given or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
+    return parse_urls(setting or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
 
 
-def parse_urls(given: str | Sequence[str]) -> list[str]:
+def parse_urls(setting: str | Sequence[str]) -> list[str]:
     """Parse base URLs, given as a list or separated by commas. Raises ValueError."""
-    urls = [url.strip().rstrip("/") for url in (given.split(",") if isinstance(given, str) else given)]
+    urls = [url.strip().rstrip("/") for url in (setting.split(",") if isinstance(setting, str) else setting)]
     urls = list(filter(None, urls))
     if not urls:
         raise ValueError("no address of the coordinator is given")

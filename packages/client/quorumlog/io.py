@@ -46,7 +46,7 @@ def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
 
 
 def run_outside_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Like `run`, for a coroutine that waits for other services. Raises RuntimeError inside an event loop.
+    """Run a coroutine that blocks on other services. Raises RuntimeError inside an event loop.
 
     It would block that loop, and the service could not even take part in its own transaction.
     """
@@ -98,7 +98,7 @@ class Io(Protocol):
 
 
 class BlockingIo:
-    """`Io` for programs without an event loop. It is thread-safe."""
+    """Blocking I/O, for programs without an event loop. It is thread-safe."""
 
     def now(self) -> float:
         return time.monotonic()
@@ -166,7 +166,7 @@ def _left_s(deadline: float) -> float:
 
 
 class LoopIo:
-    """`Io` on the running asyncio event loop."""
+    """I/O on the running asyncio event loop."""
 
     def __init__(self, requests_max: int = REQUESTS_MAX) -> None:
         self._requests_max = requests_max

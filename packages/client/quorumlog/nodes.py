@@ -3,18 +3,36 @@
 Every node accepts every request, and requests are idempotent. So after a missing or indefinite response, the
 client tries the next node. After each unsuccessful round it backs off exponentially, until its timeout. If no
 node accepts connections, it gives up sooner, and later requests fail fast. If TLS is misconfigured, it
-gives up after one round. `routing` chooses the nodes, and says when to stop waiting for one.
+gives up after one round.
+
+A `Router` chooses the node, and notices when it has stalled. A late response proves nothing: the node may be
+waiting for a participant, an election or the ack policy. So while a response is late, the node gets health
+checks, which it passes if it is up to date with a majority. If it passes none in time, the other nodes are
+checked too. The request moves only when one of them has passed a check that began later. If all are slow, or
+none has a majority, it stays where it is.
+
+Each IP address of a host name counts as a node.
+
+A client keeps to the node that answered last. Which nodes have failed is shared by all clients in the process
+that have the same URLs, so a new client does not have to find out again.
+
+Checks run in daemon threads, so they work with and without an event loop, and never delay a response. There
+are no locks, which a fork could leave held. A race between threads costs one more check or attempt.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-import math
-from collections.abc import Awaitable, Mapping, Sequence
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final
+from functools import lru_cache, partial
+from math import inf
+from threading import Thread
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
 from ._protocol.backoff import backoff_s
 from ._protocol.headers import merged
@@ -26,9 +44,20 @@ from .errors import OutcomeUnknown, TransactionError, Unavailable
 from .grpc_client import GrpcClient
 from .http import HttpClient, Reply
 from .io import BlockingIo, Io, run
-from .routing import CHECK_TIMEOUT_S, Node, Router
+from .names import FRESH_S, STALE_S_MAX, host_named
 from .tls import ClientTls
 from .tracing import current_trace
+
+CHECK_INTERVAL_S: Final = 0.5
+"""The delay between two checks of a node, however many requests are waiting."""
+SUSPECT_AFTER_S: Final = 0.5
+"""How long a node has to pass a check before the others are checked."""
+CHECK_TIMEOUT_S: Final = 5.0
+"""A check waits through an election, and so passes as soon as there is a leader."""
+RECHECK_AFTER_S: Final = 5.0
+"""How often a failed node is checked while clients would prefer it."""
+NODES_MAX: Final = 1_024
+"""How many nodes a process remembers. The addresses behind a name may keep changing."""
 
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout of one attempt. A node that waits for a result responds before this that the transaction is
@@ -51,8 +80,117 @@ _RETRY_STATUSES: Final = (425, 429)
 """The transaction is still in progress, or there are too many requests."""
 _FAILURE_STATUSES: Final = (0, 502, 503, 504)
 """The node does not answer, to this client or to a proxy, or it cannot serve requests."""
-_UNKNOWN_PATH: Final = '"404: Not Found"'
+_UNKNOWN_PATH: Final = "404: Not Found"
+"""The field `error` of the response for a route that a node lacks. An unknown id has the same status."""
 _JSON: Final = {"Content-Type": "application/json"}
+
+
+class Node(NamedTuple):
+    url: str
+    address: str = ""
+    """One of the IP addresses of the URL's host name; "" if it has no name, or that is not resolved yet."""
+
+
+@dataclass(slots=True)
+class _Health:
+    """What the process knows about a node. The times are those of `time.monotonic`."""
+
+    failed_s: float = -inf
+    """When a request or a check last failed, unless the node has worked since."""
+    passed_s: float = -inf
+    """When the last check that it has passed began."""
+    unconfirmed_s: float = inf
+    """When the first check after that one began."""
+    next_check_s: float = -inf
+
+    @property
+    def is_suspect(self) -> bool:
+        return time.monotonic() >= self.unconfirmed_s + SUSPECT_AFTER_S
+
+
+@lru_cache(maxsize=NODES_MAX)
+def _health_of(urls: frozenset[str], node: Node) -> _Health:
+    return _Health()
+
+
+class Router:
+    """The order in which one client tries the nodes."""
+
+    def __init__(self, urls: Sequence[str], is_ready: Callable[[Node], bool]) -> None:
+        """Create a router. `is_ready` performs a health check, and blocks for at most CHECK_TIMEOUT_S."""
+        self._hosts = {url: host_named(str(urlsplit(url).hostname)) for url in urls}
+        self._urls = frozenset(urls)
+        self._is_ready = is_ready
+        self._preferred = Node(urls[0])
+        self._has_names = any(host.is_name for host in self._hosts.values())
+
+    def first(self) -> Node:
+        """Return the first of `nodes`. Every request asks for it, and it seldom needs the whole list."""
+        return self.nodes()[0] if self._has_names or self.has_failed(self._preferred) else self._preferred
+
+    def nodes(self) -> list[Node]:
+        """Return all nodes: the preferred one first, and failed ones last, in the order of their failures."""
+        nodes: list[Node] = []
+        for url, host in self._hosts.items():
+            host.refresh(STALE_S_MAX / 2)  # so that a failover need not wait for a slow name server
+            nodes += [Node(url, address) for address in host.addresses if host.is_name] or [Node(url)]
+        if len(nodes) > 1:
+            nodes.sort(key=self._preferred.__ne__)
+            if -inf < self._health(nodes[0]).failed_s <= time.monotonic() - RECHECK_AFTER_S:
+                self._check(nodes[0])
+            nodes.sort(key=lambda node: self._health(node).failed_s)
+        return nodes
+
+    def prefer(self, node: Node) -> None:
+        self._preferred = node
+
+    def has_failed(self, node: Node) -> bool:
+        return self._health(node).failed_s > -inf
+
+    def note_failure(self, node: Node) -> None:
+        self._health(node).failed_s = time.monotonic()
+
+    def note_success(self, node: Node, took_s: float) -> None:
+        """Clear a failure that came before the request. A long poll may succeed after its node is cut off."""
+        health = self._health(node)
+        if -inf < health.failed_s <= time.monotonic() - took_s:
+            health.failed_s, health.unconfirmed_s = -inf, inf
+
+    def should_leave(self, node: Node) -> bool:
+        """Return whether to abandon a late request to `node`. If so, a working node becomes the preferred
+        one. Call this repeatedly: it begins the checks, and does not wait for them."""
+        self._hosts[node.url].refresh(FRESH_S)  # the name may lead to other nodes by now
+        others = [other for other in self.nodes() if other != node]
+        if not others:
+            return False
+        own = self._check(node)
+        for other in others if own.is_suspect else ():
+            health = self._check(other)
+            if health.passed_s > max(own.unconfirmed_s, health.failed_s) and not health.is_suspect:
+                self.prefer(other)
+                return True
+        return False
+
+    def _health(self, node: Node) -> _Health:
+        return _health_of(self._urls, node)
+
+    def _check(self, node: Node) -> _Health:
+        """Begin a check of a node, if one is due. Return what is known so far."""
+        health, began_s = self._health(node), time.monotonic()
+
+        def check() -> None:
+            if self._is_ready(node):
+                health.failed_s, health.passed_s, health.unconfirmed_s = -inf, began_s, inf
+            else:
+                health.failed_s = time.monotonic()
+            health.next_check_s = time.monotonic() + CHECK_INTERVAL_S
+
+        if began_s >= health.next_check_s:
+            health.next_check_s = began_s + CHECK_TIMEOUT_S + CHECK_INTERVAL_S
+            health.unconfirmed_s = min(health.unconfirmed_s, began_s)
+            with suppress(RuntimeError):  # no thread can be started; requests still have their timeouts
+                Thread(target=check, name="quorumlog health check", daemon=True).start()
+        return health
 
 
 def content_of(reply: Reply) -> Any:
@@ -64,14 +202,11 @@ def content_of(reply: Reply) -> Any:
 
 
 def message_of(reply: Reply) -> str:
-    """Return the human-readable message of a reply."""
     content = content_of(reply)
-    messages = (
-        [content[name] for name in ("message", "error") if name in content]
-        if isinstance(content, dict)
-        else []
-    )
-    return str(messages[0]) if messages else reply.text
+    for name in ("message", "error"):
+        if isinstance(content, dict) and name in content:
+            return str(content[name])
+    return reply.text
 
 
 def ack_field_of(reply: Reply) -> Mapping[str, str] | None:
@@ -85,9 +220,14 @@ def reports_undecided_attempt(reply: Reply) -> bool:
     return reply.status == 425 and message_of(reply).startswith(UNDECIDED_ATTEMPT)
 
 
+def _is_unknown_path(reply: Reply) -> bool:
+    content = content_of(reply) if reply.status == 404 else None
+    return isinstance(content, dict) and _UNKNOWN_PATH in (content.get("error"), content.get("message"))
+
+
 def _is_definite(reply: Reply) -> bool:
     """Return whether a reply is definite, so that the request need not be retried on another node."""
-    if reply.status == 404 and _UNKNOWN_PATH in reply.text:  # another node may have a newer version
+    if _is_unknown_path(reply):  # another node may have a newer version
         return False
     return 0 < reply.status < 500 and (
         reply.status not in _RETRY_STATUSES or reports_undecided_attempt(reply)
@@ -117,7 +257,7 @@ def _is_ready(tls: ClientTls | None, headers: Mapping[str, str], node: Node) -> 
 
 @dataclass(slots=True)
 class _Attempts:
-    """What the unsuccessful attempts of one request have shown."""
+    """The state of one request across its unsuccessful attempts."""
 
     gid: str
     path: str
@@ -142,13 +282,12 @@ logger = logging.getLogger("quorumlog.client")
 
 
 class Nodes:
-    """The nodes of one coordinator. Close it after use: it owns the connections to them and to
-    participants."""
+    """A client for the nodes of one coordinator, and for participants. Close it after use."""
 
     def __init__(
         self, io: Io, urls: Sequence[str], token: str, timeout_s: float, tls: ClientTls | None = None
     ) -> None:
-        """`timeout_s` limits each request to the coordinator, including its retries."""
+        """Create a client. `timeout_s` limits each request to the coordinator, including its retries."""
         self._io = io
         self._headers = _JSON | {"User-Agent": "quorumlog-client"}  # the previous release reads this
         self._headers |= {"Authorization": f"Bearer {token}"} if token else {}
@@ -163,8 +302,8 @@ class Nodes:
         """Why the latest handshake failed, by URL, for nodes whose TLS does not match this client's."""
         self._is_outage_logged = False
         """Whether an outage has been logged, and no node has responded since."""
-        self._degraded_logged_at = -math.inf
-        self._unreachable_since = self._unreachable_at = -math.inf
+        self._degraded_logged_at = -inf
+        self._unreachable_since = self._unreachable_at = -inf
         """The first and the latest failure in the current series of failed connection attempts."""
 
     async def close(self) -> None:
@@ -184,7 +323,7 @@ class Nodes:
     async def post(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
         # A branch of XA has less time than one whole attempt, and must still survive a lost response.
-        attempt_s = self._timeout_s / 2 if path == "registerBranch" else math.inf
+        attempt_s = self._timeout_s / 2 if path == "registerBranch" else inf
         return await self._request(
             "POST", _API + path, body["gid"], current_trace(), attempt_s=attempt_s, body=json.dumps(body)
         )
@@ -234,7 +373,7 @@ class Nodes:
         gid: str,
         trace: TraceContext | None = None,
         *,
-        attempt_s: float = math.inf,
+        attempt_s: float = inf,
         late_s: float = LATE_S,
         **content: Any,
     ) -> Reply:
@@ -334,7 +473,7 @@ class Nodes:
     def _track_reachability(self, *, is_unreachable: bool) -> None:
         now = self._io.now()
         if not is_unreachable:
-            self._unreachable_at = -math.inf
+            self._unreachable_at = -inf
             return
         if now - self._unreachable_at > UNREACHABLE_S_MAX:  # a node may have been up in between
             self._unreachable_since = now

@@ -53,9 +53,7 @@ def outcomes(
     """Return one page of the outcomes that barriers have recorded in a participant's database.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         gid: Return only the calls of this transaction. By default, those of all.
         after: The last outcome of the previous page. By default, start at the beginning.
         limit: The page size, from 1 to 1,000. Defaults to 100.
@@ -69,7 +67,7 @@ def outcomes(
     if not 0 < limit <= PAGE_MAX:
         raise ValueError(f"limit must be from 1 to {PAGE_MAX}")
 
-    async def look(database: Database) -> list[Outcome]:
+    async def query_rows(database: Database) -> list[Outcome]:
         key = after[:4] if after else ("", "", "", "")
         await database.limit_table_waits()
         rows = await database.select(
@@ -85,7 +83,7 @@ def outcomes(
         return [_outcome(*row) for row in rows]
 
     found: list[Outcome] | Awaitable[list[Outcome]] = use(
-        connection, lambda database: transact(database, look)
+        connection, lambda database: transact(database, query_rows)
     )
     return found
 

@@ -19,18 +19,18 @@ _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
 class PrefixHeaders:
     """Chooses the headers for a URL."""
 
-    def __init__(self, given: Headers) -> None:
-        """Raises ValueError, whose text quotes none of them."""
-        if not _is_mapping_of(given, Mapping) or not all(
-            _is_mapping_of(each, str) for each in given.values()
+    def __init__(self, headers: Headers) -> None:
+        """Validate the headers. Raises ValueError, whose text quotes none of them."""
+        if not _is_mapping_of(headers, Mapping) or not all(
+            _is_mapping_of(each, str) for each in headers.values()
         ):
             raise ValueError('the headers must be like {"https://HOST/PATH": {"NAME": "VALUE"}}')
-        for number, (prefix, fields) in enumerate(given.items(), 1):
+        for number, (prefix, fields) in enumerate(headers.items(), 1):
             try:
                 _check(prefix, fields)
             except ValueError as error:
                 raise ValueError(f"destination {number} of the headers: {error}") from None
-        self._by_prefix = {_normalized(prefix): dict(fields) for prefix, fields in given.items()}
+        self._by_prefix = {_normalized(prefix): dict(fields) for prefix, fields in headers.items()}
 
     def headers_for(self, url: str) -> Mapping[str, str]:
         """Return the headers of the longest prefix with the same scheme, host, port and leading segments."""

@@ -108,7 +108,7 @@ class Column:
     """Internal: a column of the service's table from which amounts can be reserved."""
 
     def __init__(self, table: str, *, key: str, column: str, reserved_s: int) -> None:
-        """Raises ValueError for names that would need quotes in SQL."""
+        """Validate the names. Raises ValueError for those that would need quotes in SQL."""
         if reserved_s < 1:
             raise ValueError("reserved_s must be at least 1")
         self.name = f"reservations_{table.replace('.', '_')}_{column}"
@@ -280,9 +280,7 @@ def create_table(connection: Source) -> Awaitable[None] | None:
     """Create the tables `quorumlog_reservations` and `dtm_barrier` if they do not exist.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: A table is missing and cannot be created, or its definition cannot
@@ -302,9 +300,7 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
     reads the columns.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
     """
 
     async def find(database: Database) -> list[tuple[str, str]]:
@@ -376,7 +372,6 @@ class Row:
 
     @classmethod
     async def lock(cls, database: Database, place: Place, key: Key) -> Row:
-        """Lock the row that a key names."""
         lock = "" if database.is_sqlite else " FOR UPDATE"  # SQLite has only one writer
         rows = await database.select(
             f"SELECT {place.key} FROM {place.table} WHERE {place.key} = ?{lock}",  # noqa: S608 - checked

@@ -116,9 +116,7 @@ def answer_call(
     the same URL also handles the decision.
 
     Args:
-        connect: The database: a function that opens a connection, an open connection, a SQLAlchemy engine or
-            sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connect: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         work: Called as `work(handle, payload)` with a cursor, connection or session and the parsed body (None
             if it is empty). It returns a JSON value or raises `Refused`, and must neither commit nor roll
             back.
@@ -190,15 +188,7 @@ def answer_check_back(
     """Handle a check-back: a query for the outcome of a message's local transaction, or of an earlier call.
 
     Args:
-        connect: The database: a function that opens a connection, an open connection, a SQLAlchemy engine or
-            sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
-        query: The query parameters of the request.
-        method: The HTTP method of the request, for its signature. Defaults to GET.
-        path: Its percent-decoded path, for its signature. Required if there is a secret.
-        headers: Its headers. Required if there is a secret.
-        signing_secret: One or more secrets with which the call must be signed. Defaults to the environment
-            variable QUORUMLOG_SIGNING_SECRET, if it is set.
+        connect, query, method, path, headers, signing_secret: As for `answer_call`.
 
     Returns:
         The response to send. For a message: 200 if its local transaction committed, and otherwise 409, after
@@ -286,28 +276,28 @@ def _verified(
 def _use(
     connect: Source, query: Mapping[str, Any], answer: Callable[[Database], Coroutine[Any, Any, Response]]
 ) -> Response | Awaitable[Response]:
-    """Like `use`, but tell the sender of a message if the database has failed, which is not its fault."""
+    """Run `answer` on a connection. For a message, respond with 503 if the database fails."""
     if not _is_message(query):
         response: Response | Awaitable[Response] = use(connect, answer)
         return response
-    is_excused, opened = True, list[Database]()  # until there is a connection
+    is_database_fault, opened = True, list[Database]()  # until there is a connection
 
     async def attempt(database: Database) -> Response:
-        nonlocal is_excused
-        is_excused = False
+        nonlocal is_database_fault
+        is_database_fault = False
         opened.append(database)
         try:
             return await answer(database)
         except Exception as error:
-            is_excused = is_fault_of_database(database, error)
+            is_database_fault = is_fault_of_database(database, error)
             raise
 
     def failure(error: Exception) -> Response:
-        if not is_excused or isinstance(error, WrongUse):
+        if not is_database_fault or isinstance(error, WrongUse):
             raise error
         logger.error("the database has failed, and the message will be retried", exc_info=error)
-        words = DATABASE_FAILURE if opened and opened[0].has_begun_work else DATABASE_OUTAGE
-        return _respond(503, {"message": f"{words}: {type(error).__name__}"})
+        prefix = DATABASE_FAILURE if opened and opened[0].has_begun_work else DATABASE_OUTAGE
+        return _respond(503, {"message": f"{prefix}: {type(error).__name__}"})
 
     async def finish(answering: Awaitable[Response]) -> Response:
         try:

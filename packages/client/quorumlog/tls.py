@@ -28,7 +28,7 @@ class ClientTls:
     """Provides the context for each new connection. It reloads changed files, so certificates can rotate."""
 
     def __init__(self, files: TlsFiles) -> None:
-        """Raises ValueError, which names a file that is missing or invalid."""
+        """Load the files. Raises ValueError, which names one that is missing or invalid."""
         self._paths = tuple(
             os.environ.get(f"QUORUMLOG_{name.upper()}", "").strip() if path is None else os.fspath(path)
             for name, path in files._asdict().items()
@@ -85,10 +85,10 @@ def _context(
     return context
 
 
-def handshake_failure(error: BaseException) -> str:
+def handshake_failure(error: BaseException) -> str | None:
     """Explain an error that shows that TLS is misconfigured, and that the server has read no request.
 
-    Return "" for any other error.
+    Return None for any other error.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the server's certificate is not trusted: {error.verify_message.rstrip('.')}"
@@ -96,7 +96,7 @@ def handshake_failure(error: BaseException) -> str:
     if reason in _NOT_TLS:
         return "the server does not speak TLS: try http://"
     if not (alert := _REJECTION.search(reason or "")):
-        return ""
+        return None
     if alert[1] == "CERTIFICATE_REQUIRED":
         return "the server requires a client certificate"
     return f"the server rejected the client certificate: {alert[1].replace('_', ' ').lower()}"

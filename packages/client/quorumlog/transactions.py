@@ -31,7 +31,7 @@ def to_payload(value: Any) -> str:
 
 
 def payload_for(url: str, value: Any) -> Payload:
-    """Like `to_payload`, but serialize a protobuf message. A gRPC method also takes bytes, and None.
+    """Return the payload of a call: JSON, or a serialized protobuf message. gRPC also takes bytes and None.
 
     A `Struct` is a JSON object too, so it is serialized only for a gRPC method.
     """
@@ -90,7 +90,7 @@ class Transaction:
             "request_timeout": self.request_timeout_s,
             "retry_interval": self.retry_interval_s,
             "branch_headers": dict(self.branch_headers),
-            **({fingerprints.FIELD: stated} if (stated := self._fingerprint_hash()) else {}),
+            **({fingerprints.FIELD: hashed} if (hashed := self._fingerprint_hash()) else {}),
         }
 
 
@@ -224,17 +224,11 @@ class Tcc(Transaction):
     cancelled.
 
     Args:
-        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
-        tags: Business keys to search by, such as an order number. None by default.
+        gid, tags, retry_interval_s, branch_headers, fingerprint: As for `Saga`.
         timeout_to_fail_s: Seconds after which the coordinator rolls back if the initiator has not decided.
             The default, 0, means 35.
         request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 8 in
             the first phase and 3 in the second.
-        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
-            default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
-        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
-            this a retry, whatever the payloads, and another one is rejected. None by default.
     """
 
     KIND = "tcc"
@@ -248,17 +242,11 @@ class Xa(Transaction):
     back.
 
     Args:
-        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
-        tags: Business keys to search by, such as an order number. None by default.
+        gid, tags, retry_interval_s, branch_headers, fingerprint: As for `Saga`.
         timeout_to_fail_s: Seconds after which the coordinator rolls back if the initiator has not decided.
             The default, 0, means 35.
         request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 8 in
             the first phase and 3 in the second.
-        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
-            default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
-        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
-            this a retry, whatever the payloads, and another one is rejected. None by default.
     """
 
     KIND = "xa"
@@ -273,15 +261,9 @@ class Message(Transaction):
     Args:
         check_back: The sender's URL at which the coordinator asks whether that transaction committed, if the
             sender does not report it. `flask_check_back` and its siblings create the handler.
-        gid: The global transaction id: up to 128 printable characters without spaces. Defaults to a new one.
-        tags: Business keys to search by, such as an order number. None by default.
+        gid, tags, retry_interval_s, branch_headers, fingerprint: As for `Saga`.
         timeout_to_fail_s: Seconds after which the coordinator asks at `check_back`. The default, 0, means 35.
         request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 3.
-        retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
-            default, 0, means 10, or `timeout_to_fail_s` if that is less.
-        branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
-        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
-            this a retry, whatever the payloads, and another one is rejected. None by default.
     """
 
     KIND = "msg"

@@ -56,8 +56,6 @@ class PendingBranch(NamedTuple):
 
 
 class _Vote(NamedTuple):
-    """The response of a participant."""
-
     result: str
     """SUCCESS, FAILURE, or anything else if the outcome is unknown."""
     text: str
@@ -191,7 +189,7 @@ class Tries(FirstPhase):
         keys: Keys,
         register: Callable[[dict[str, Any]], Awaitable[None]],
     ) -> None:
-        """`register` registers a branch with the coordinator, before its try: that may need a cancel."""
+        """Begin the phase. Each branch is passed to `register` before its try, which may need a cancel."""
         super().__init__(transaction, nodes, keys)
         self._register = register
 
@@ -285,20 +283,7 @@ class SyncTries:
     ) -> Any:
         """Register a branch, call its participant's try, and return the response: parsed JSON, or else text.
 
-        Args:
-            try_url: Reserves the resource. It is called once, without retries.
-            confirm_url: Makes the reservation final. Defaults to `try_url`; the query parameter `op` tells
-                the calls apart.
-            cancel_url: Releases the reservation. Defaults to `try_url`.
-            payload: The body of all three calls. Any JSON value, model or dataclass. The default, None, is
-                sent as `{}`. For gRPC methods: a protobuf message or its bytes.
-            returns: The type to which the response is converted, such as a dataclass. By default, JSON. For
-                gRPC: the class of a protobuf message, and by default bytes.
-
-        Raises:
-            RollingBack: The participant refused, failed or timed out, or its response does not match
-                `returns`. All branches will be cancelled.
-            TransactionError: The branch could not be registered with the coordinator.
+        The arguments and the exceptions are those of `Tries.call`.
         """
         return run_outside_loop(self._tries.call(try_url, confirm_url, cancel_url, payload, returns=returns))
 
@@ -317,16 +302,6 @@ class SyncBranches:
     def call(self, url: str, payload: Any = None, *, decision_url: str = "", returns: Any = Any) -> Any:
         """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.
 
-        Args:
-            url: Does the work and prepares it. It is called once, without retries.
-            payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`. For a gRPC method: a protobuf message or its bytes.
-            decision_url: Where the coordinator sends the commit or rollback. Defaults to `url`.
-            returns: The type to which the response is converted, such as a dataclass. By default, JSON. For
-                gRPC: the class of a protobuf message, and by default bytes.
-
-        Raises:
-            RollingBack: The participant refused, failed or timed out, or its response does not match
-                `returns`. All branches will be rolled back.
+        The arguments and the exceptions are those of `Branches.call`.
         """
         return run_outside_loop(self._branches.call(url, payload, decision_url=decision_url, returns=returns))

@@ -38,7 +38,6 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress
-from types import TracebackType
 from typing import Any, Final
 
 from ._protocol.answers import LOST_BRANCH
@@ -125,7 +124,7 @@ class Branch:
             if not is_new and (row := await self._barrier.find(database, "action")):
                 if row.reason != "action":
                     raise Refused(f"too late, after {row.reason}")
-                refusal = f"too late, after action: {WORK_STANDS}"
+                refusal: str | None = f"too late, after action: {WORK_STANDS}"
             else:
                 refusal = await self._barrier.refusal_after_restore(database)
             if refusal:
@@ -221,25 +220,15 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
         self._block = self._work(Coordinator)
         return await self._block.__aenter__()
 
-    async def __aexit__(
-        self,
-        exception_type: type[BaseException] | None,
-        exception: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool | None:
-        return await self._block.__aexit__(exception_type, exception, traceback)
+    async def __aexit__(self, *exc_info: Any) -> bool | None:
+        return await self._block.__aexit__(*exc_info)
 
     def __enter__(self) -> Any:
         self._block = self._work(BlockingCoordinator)
         return run_outside_loop(self._block.__aenter__())
 
-    def __exit__(
-        self,
-        exception_type: type[BaseException] | None,
-        exception: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool | None:
-        return run_outside_loop(self.__aexit__(exception_type, exception, traceback))
+    def __exit__(self, *exc_info: Any) -> bool | None:
+        return run_outside_loop(self.__aexit__(*exc_info))
 
     @asynccontextmanager
     async def _work(self, kind: type[Coordinator]) -> AsyncIterator[Any]:

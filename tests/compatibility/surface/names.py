@@ -45,7 +45,7 @@ INTERNAL = {
     "SyncWorkflows": {"opened"},
     "Workflow": {"__init__", "of"},
     "WorkflowClient": {"client"},
-    "Workflows": {"add", "anew", "open", "open_journal", "result", "start", "worker"},
+    "Workflows": {"add", "clone", "open", "open_journal", "result", "start", "worker"},
 }
 """Attributes of the library's classes that have no underscore, but that only the library itself uses."""
 

@@ -201,8 +201,8 @@ async def test_it_forgets_only_the_old_ids_of_its_own_finished_messages(account,
 
     forgotten = {("m1", "account"), ("m1@account", "00"), ("m2", "account"), ("m2@account", "00")}
     steps = []
-    step = loop.Forgetter._step
-    monkeypatch.setattr(loop.Forgetter, "_step", lambda self, db: steps.append(self) or step(self, db))
+    step = loop.BarrierCleaner._step
+    monkeypatch.setattr(loop.BarrierCleaner, "_step", lambda self, db: steps.append(self) or step(self, db))
     async with consuming(account, Reader(), function=account.pay, forget_after_s=3600):
         await until(lambda: len(steps) > 2 and not steps[0]._cursor)  # it has passed the last page
     assert before - rows() == forgotten

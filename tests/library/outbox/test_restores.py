@@ -11,7 +11,7 @@ from coordinator.storage import encoding
 from coordinator.storage.queries import Query
 from quorumlog import SyncWorkflowClient, outbox
 from quorumlog._protocol.holds import WAS_RESENT
-from quorumlog.outbox.relay import resender
+from quorumlog.outbox.relay import loop
 from quorumlog.outbox.table import KEEP_S
 from tests.support.coordinator.serving import SETTINGS, ApiServer
 from tests.support.coordinator.unpacked import records_of
@@ -71,7 +71,7 @@ def notes(world: World, gid: str) -> list[str]:
 
 @pytest.mark.parametrize("server", [None, Postgres, Mariadb])
 async def test_only_workflows_that_lack_something_are_held(producer, servers, server, caplog, monkeypatch):
-    monkeypatch.setattr(resender, "PAGE_ROWS", 2)
+    monkeypatch.setattr(loop, "PAGE_ROWS", 2)
     if server:
         servers(server).execute("DROP TABLE IF EXISTS quorumlog_outbox")
         producer = Producer(servers(server).connect)
@@ -126,7 +126,7 @@ async def test_it_says_if_the_backup_is_older_than_its_rows(producer, caplog) ->
 async def test_a_relay_without_workflows_calls_no_coordinator(producer, endpoints, monkeypatch) -> None:
     asked = []
     monkeypatch.delenv("QUORUMLOG_COORDINATOR", raising=False)
-    monkeypatch.setattr(resender.Resender, "_check", lambda *_: asked.append(time.time()))
+    monkeypatch.setattr(loop.Resender, "_check", lambda *_: asked.append(time.time()))
     producer.add(f"{endpoints.url}/do", [1, 2], key="k")
     async with producer.relay():
         await until(producer.is_done)

@@ -27,7 +27,7 @@ from quorumlog import (
     Workflows,
 )
 from quorumlog.workflows.execution.attempts import Attempts
-from quorumlog.workflows.runtime.thread_pool import StepThreads
+from quorumlog.workflows.runtime.environment import StepThreads
 from tests.library.workflows.diary import Diary
 from tests.support import ROOT
 
@@ -150,7 +150,7 @@ def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch:
 def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorumlog.workflows.runtime.thread_pool.AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.workflows.runtime.environment.AT_ONCE_MAX", 1)
     close, begins, ends = StepThreads.close, threading.Event(), threading.Event()
     monkeypatch.setattr(StepThreads, "close", lambda threads: (close(threads), ends.set()))
     flows, made = SyncWorkflows("l", url), []
@@ -176,7 +176,7 @@ def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
 
 def test_a_step_that_only_starts_a_workflow_keeps_its_slot(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may need its connection to a database after that."""
-    monkeypatch.setattr("quorumlog.workflows.runtime.thread_pool.AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.workflows.runtime.environment.AT_ONCE_MAX", 1)
     flows = SyncWorkflows("k", url)
 
     @flows.workflow

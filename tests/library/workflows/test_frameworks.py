@@ -15,7 +15,7 @@ import flask
 import pytest
 
 from quorumlog import Refused, Retry, RolledBack, SyncRun, SyncWorkflows
-from quorumlog.workflows.runtime.thread_pool import StepThreads
+from quorumlog.workflows.runtime.environment import StepThreads
 from tests.library.web import set_up_django
 
 ONCE = Retry(attempts=1)

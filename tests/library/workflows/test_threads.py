@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from quorumlog import Run, Workflows
-from quorumlog.workflows.runtime import thread_pool
+from quorumlog.workflows.runtime import environment
 from quorumlog.workflows.runtime.environment import RealEnvironment
 from quorumlog.workflows.runtime.workflow_threads import Channel, in_thread
 from quorumlog.workflows.signals import Gone
@@ -44,9 +44,9 @@ async def test_a_function_that_computes_learns_at_its_next_steps_that_it_was_can
 
 async def test_steps_may_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also in ways of which nobody can know, such as a call to a service that runs a workflow here."""
-    monkeypatch.setattr(thread_pool, "STEP_S", 0.01)
-    number = 2 * thread_pool.AT_ONCE_MAX
-    all_are_there, threads = threading.Barrier(number, timeout=30), thread_pool.StepThreads()
+    monkeypatch.setattr(environment, "STEP_S", 0.01)
+    number = 2 * environment.AT_ONCE_MAX
+    all_are_there, threads = threading.Barrier(number, timeout=30), environment.StepThreads()
     await asyncio.gather(*(threads.call(all_are_there.wait) for _ in range(number)))
 
 
@@ -63,17 +63,17 @@ async def test_few_steps_run_at_once_and_threads_are_used_again() -> None:
         with lock:
             running -= 1
 
-    threads = thread_pool.StepThreads()
+    threads = environment.StepThreads()
     await asyncio.gather(*(threads.call(step) for _ in range(1000)))
-    assert most <= thread_pool.AT_ONCE_MAX
-    assert len(used) <= 2 * thread_pool.AT_ONCE_MAX
+    assert most <= environment.AT_ONCE_MAX
+    assert len(used) <= 2 * environment.AT_ONCE_MAX
 
 
 async def test_who_waits_for_a_slot_when_the_process_ends_does_not_begin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(thread_pool, "AT_ONCE_MAX", 1)
-    threads, goes_on, called = thread_pool.StepThreads(), threading.Event(), []
+    monkeypatch.setattr(environment, "AT_ONCE_MAX", 1)
+    threads, goes_on, called = environment.StepThreads(), threading.Event(), []
     first = asyncio.create_task(threads.call(goes_on.wait))
     line = [asyncio.create_task(threads.call(partial(called.append, number))) for number in range(3)]
     await asyncio.sleep(0)
@@ -120,4 +120,4 @@ async def test_a_second_ctrl_c_waits_for_no_thread(
 @pytest.mark.parametrize("function", [lambda: sys.exit(3), lambda: next(iter([]))])
 async def test_what_would_end_an_event_loop_or_a_coroutine_is_an_error_of_the_step(function) -> None:
     with pytest.raises(RuntimeError, match=r"a step has raised (SystemExit|StopIteration)"):
-        await thread_pool.StepThreads().call(function)
+        await environment.StepThreads().call(function)

@@ -27,7 +27,7 @@ from quorumlog import (
     Workflows,
     Xa,
     create_table,
-    routing,
+    nodes,
 )
 from tests.process.minority.case import TIMEOUT_S, Case
 from tests.support.outbox_producer import Producer
@@ -38,7 +38,7 @@ QUICK_RETRIES = {"retry_interval_s": 1}
 
 
 async def fault(case: Case) -> None:
-    routing._health_of.cache_clear()  # or the process would avoid the node because of an earlier fault
+    nodes._health_of.cache_clear()  # or the process would avoid the node because of an earlier fault
     await case.fault()
 
 

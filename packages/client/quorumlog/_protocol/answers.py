@@ -97,8 +97,8 @@ def result_in(text: str, *, field: str = "") -> str:
         return UNCLEAR
     if content in ({"result": "FAILURE"}, {"result": "ONGOING"}):
         return str(content["result"])
-    said = {_first_word(content[name]) for name in _NAMES if content.get(name) is not None}
-    return said.pop() if len(said) == 1 else UNCLEAR
+    results = {_first_word(content[name]) for name in _NAMES if content.get(name) is not None}
+    return results.pop() if len(results) == 1 else UNCLEAR
 
 
 def _first_word(value: object) -> str:

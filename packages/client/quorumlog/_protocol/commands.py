@@ -72,7 +72,7 @@ def read_limits(body: Fields) -> tuple[int, int]:
 
 
 def json_text(body: Fields, field: str) -> str:
-    """`parse` ignores a byte order mark, but a worker would not."""
+    """Return a field with JSON, without a byte order mark, which a worker could not parse."""
     return body.text(field).lstrip("\ufeff")
 
 
@@ -138,7 +138,7 @@ def read_arguments(body: Fields, field: str = "arguments") -> str:
 
 
 def _are_corrections(value: object) -> bool:
-    """Those of an argument never bypass its annotation, as that of the kind "unconverted" would."""
+    """Return whether these are valid corrections of an argument. None may bypass its annotation."""
     return isinstance(value, list) and all(
         isinstance(each, list) and len(each) == 3 and each[1] in ("keys", "type", "lost") for each in value
     )

@@ -81,7 +81,7 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
                 yield entry
         elif entry.kind == "rewound":  # the steps that run again have the same ids
             yield from (step for step in steps.values() if not step.undo)
-        elif entry.kind in _BEGINNINGS or (entry.kind in _FAILURES and _is_doubtful(entry)):
+        elif entry.kind in _BEGINNINGS or (entry.kind in _FAILURES and _may_have_had_effect(entry)):
             is_only_a_call = entry.type in _CALLS or entry.origin in ORIGINS_OF_CALLS
             if entry.type in _MAY_WRITE and not (is_only_a_call and entry.id in of_children):
                 steps[entry.id] = entry
@@ -90,7 +90,7 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
     yield from steps.values()
 
 
-def _is_doubtful(failure: Entry) -> bool:
+def _may_have_had_effect(failure: Entry) -> bool:
     """Return whether a step may have had an effect. A barrier's refusal also speaks for earlier attempts."""
     is_settled = failure.kind == "refused" and failure.type in _WRITES
     return bool(failure.may_be_committed or (failure.unsure and not is_settled))

@@ -43,7 +43,7 @@ class Fields:
     __slots__ = ("_values", "_where")
 
     def __init__(self, value: object, where: str) -> None:
-        """`where` names the object in error messages; "" stands for the whole request."""
+        """Wrap an object. `where` names it in error messages; "" stands for the whole request."""
         if not isinstance(value, dict):
             raise BadRequest(f"{where or 'the body'} must be an object, not {_KINDS[type(value)]}")
         self._values = value

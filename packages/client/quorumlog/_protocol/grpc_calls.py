@@ -59,17 +59,17 @@ def to_metadata(
     if not "".join(params.values()).isascii():
         raise ValueError("the id of a transaction, and the name of a workflow, must be ASCII for gRPC")
     metadata += [(_PREFIX + name, value) for name, value in params.items()]
-    for given, value in headers.items():
-        name = given.lower()
+    for header, value in headers.items():
+        name = header.lower()
         if not _NAME.fullmatch(name):
             raise ValueError(
-                f"the header {given} cannot be gRPC metadata: a name has letters, digits, dots, hyphens and"
+                f"the header {header} cannot be gRPC metadata: a name has letters, digits, dots, hyphens and"
                 " underscores, and begins with neither dtm- nor grpc-"
             )
         if name.endswith("-bin"):
             metadata.append((name, value.encode()))
         elif not (value.isascii() and value.isprintable()):
-            raise ValueError(f"the header {given} cannot be gRPC metadata: its value is not printable ASCII")
+            raise ValueError(f"the header {header} cannot be gRPC metadata: its value is not printable ASCII")
         elif name not in _HTTP_ONLY:
             metadata.append((name, value.strip()))
     return metadata
@@ -90,7 +90,7 @@ def from_metadata(
 
 
 def verdict(code: str, details: str) -> str:
-    """Like `answers.verdict`, for the name and the message of a gRPC status."""
+    """Return the result of a call from its gRPC status, with the values of `answers.verdict`."""
     if code == "ABORTED" and details == "ONGOING":  # DTM's clients before version 1.10
         return "ONGOING"
     return {"OK": "SUCCESS", "ABORTED": "FAILURE", "FAILED_PRECONDITION": "ONGOING"}.get(code, "")

@@ -63,5 +63,5 @@ def size_problem(headers: Mapping[str, str]) -> str:
 
 def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:
     """Return `headers`, and those of `defaults` that they do not override. Names are case-insensitive."""
-    given = {name.lower() for name in headers}
-    return {name: value for name, value in defaults.items() if name.lower() not in given} | dict(headers)
+    overridden = {name.lower() for name in headers}
+    return {name: value for name, value in defaults.items() if name.lower() not in overridden} | dict(headers)

@@ -44,8 +44,6 @@ Functions: TypeAlias = Mapping[str, Sequence[int]]
 
 
 class Lease(Enum):
-    """The state of a worker's lease."""
-
     HELD = auto()
     EXPIRED = auto()
     """It has stopped sending heartbeats: it has crashed, or is blocked or cut off."""
@@ -288,7 +286,7 @@ def end_rollback(
 
 
 def _halted(run: Run) -> Run:
-    """With tickets, it keeps its slot. Otherwise workflows that wait for its keys could take all slots."""
+    """Release a workflow. With tickets it keeps its slot, or those that wait for its keys could take all."""
     return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
 
 
@@ -321,7 +319,7 @@ def _restarted(run: Run, dropped: Restart) -> Run:
 
 
 def _aborting(run: Run) -> Run:
-    """A workflow that is rolled back keeps the lock that it has, and waits for none."""
+    """Begin a rollback. The workflow keeps the lock that it has, and waits for none."""
     locks = () if run.lock_wait else run.locks
     return run._replace(is_aborting=True, locks=locks, lock_wait="", rewinds_to="", awaited={})
 
@@ -442,7 +440,7 @@ def send_message(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildE
 
 
 def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Decision:
-    """Timers that are due come first, and so do the ends of children."""
+    """Append an event or a message, after the timers that are due and the ends of children."""
     kind, size = entry.kind, len(entry.data.encode())
     if run.is_aborting:
         raise Conflict(f"it is being rolled back, and receives no more {kind}s")

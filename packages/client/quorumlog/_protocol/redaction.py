@@ -53,7 +53,7 @@ def is_secret_name(name: str) -> bool:
 
 
 def is_credential_name(name: str) -> bool:
-    """Like `is_secret_name`, but `key` alone is not enough: it usually names a row or an item."""
+    """Return whether a name is that of a credential. `key` alone is not: it usually names a row."""
     return is_secret_name(name if _SECRET_KEY.search(name) else name.lower().replace("key", ""))
 
 

@@ -48,7 +48,7 @@ def taken(arguments: str) -> Json:
 
 
 def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool, started_by: str) -> Json:
-    """`text` is the result as JSON, or the reason for the rollback."""
+    """The workflow has ended. `text` is the result as JSON, or the reason for the rollback."""
     answer: Json = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
     if status is Status.FAILED:
         answer["may_be_committed"] = may_be_committed

@@ -56,10 +56,8 @@ def without_void(journal: Sequence[Entry]) -> list[Entry]:
 
 
 class Rewind:
-    """A rewind of a journal to one of its steps."""
-
     def __init__(self, journal: Sequence[Entry], step: str) -> None:
-        """`step` is an id, or a name that only one step has. Raises NotFound and Conflict."""
+        """Plan a rewind to `step`: an id, or a name that only one step has. Raises NotFound and Conflict."""
         self._entries = without_void(journal)
         self._first: dict[str, Entry] = {}
         """The first entry of each step."""
@@ -148,7 +146,11 @@ class Rewind:
         return [*last.values()]
 
     def _void_positions(self) -> Iterator[int]:
-        """A closure at the very position has led to the step, if it was recorded before all later steps."""
+        """Yield the positions of the entries that become void.
+
+        A closure at the step's own position is kept if it was recorded before all later steps: it has led to
+        the step.
+        """
         is_past = False
         for position, entry in enumerate(self._entries):
             if entry.kind == "closed":
@@ -162,7 +164,7 @@ class Rewind:
                 yield position
 
     def _is_void(self, position: int, entry: Entry) -> bool:
-        """Which branch of `as_finished` is the next to finish depends on the later steps in it."""
+        """Return whether an entry becomes void. The winner of `as_finished` depends on later steps."""
         if position < self.position or entry.kind not in _OF_A_STEP or not entry.id:
             return False
         return entry.id not in self._kept or (entry.kind == "done" and entry.type == "order")

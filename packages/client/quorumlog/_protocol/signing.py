@@ -119,7 +119,7 @@ def signature_headers(
 
 
 def _query_digest(method: str, pairs: Iterable[tuple[str, str]]) -> str:
-    """The values of a repeated name keep their order, because frameworks take the first or the last."""
+    """Hash a method and a query. Repeated names keep their order: frameworks take the first or the last."""
     ordered = sorted(pairs, key=lambda pair: pair[0])
     return _digest([method.upper(), *(text for pair in ordered for text in pair)])
 
@@ -129,7 +129,7 @@ def _path_digest(path: str) -> str:
 
 
 def _segments(path: str) -> list[str]:
-    """Extra slashes do not count, because frameworks and proxies add and remove them."""
+    """Split a path. Extra slashes do not count, because frameworks and proxies add and remove them."""
     return [*filter(None, path.split("/"))]
 
 
@@ -186,7 +186,7 @@ def verify_call(
         _check_id(webhooks.verify(keys, headers, body, time.time()), method, path, root_path, _pairs(query))
     except NotVerified as error:
         reject(query, str(error))
-    return _marked(with_header_parameters(query, headers))
+    return VerifiedQuery(_as_dict(with_header_parameters(query, headers)))
 
 
 def with_header_parameters(query: Mapping[str, Any], headers: Mapping[str, str]) -> Mapping[str, Any]:
@@ -200,7 +200,7 @@ def reject(query: Mapping[str, Any], reason: str) -> VerifiedQuery:
     if os.environ.get(MODE_VARIABLE, "").strip() != "warn":
         raise NotVerified(reason) from None
     logger.warning("accepted a call only because %s is warn: %s", MODE_VARIABLE, reason)
-    return _marked(query)
+    return VerifiedQuery(_as_dict(query))
 
 
 def _check_id(
@@ -245,10 +245,6 @@ def _pairs(query: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     items = getattr(query, "multi_items", None) or getattr(query, "lists", None) or query.items
     for name, found in items():
         yield from ((name, value) for value in ([found] if isinstance(found, str) else found))
-
-
-def _marked(query: Mapping[str, Any]) -> VerifiedQuery:
-    return VerifiedQuery(_as_dict(query))
 
 
 def _as_dict(query: Mapping[str, Any]) -> dict[str, Any]:

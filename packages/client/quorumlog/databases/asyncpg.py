@@ -78,6 +78,5 @@ class Asyncpg(Borrowed):
 
 
 def recognize(connection: Any) -> Asyncpg | None:
-    """Return an adapter if `connection` is an open asyncpg connection."""
     is_open = isinstance(connection, asyncpg.Connection | asyncpg.pool.PoolConnectionProxy)
     return Asyncpg(connection) if is_open else None

@@ -1,4 +1,4 @@
-"""`Database`, the interface that the adapter of each driver implements."""
+"""The interface that the adapter of each driver implements."""
 
 from __future__ import annotations
 
@@ -256,10 +256,10 @@ class Database(ABC):
     def expire_objects(self) -> None:  # noqa: B027 - most load none
         """Have an ORM load its objects again, as it would in a new transaction."""
 
-    def why_not_shareable(self) -> str:
-        """Return why unrelated work must not share a transaction here; "" if it may. Ask after `begin`."""
+    def why_not_shareable(self) -> str | None:
+        """Return why unrelated work must not share a transaction here; None if it may. Ask after `begin`."""
         if self.is_postgres or self.is_sqlite:
-            return ""
+            return None
         return "only PostgreSQL and SQLite can do that safely"
 
     def close(self) -> None:  # noqa: B027 - most have nothing to do

@@ -100,8 +100,6 @@ class Borrowed(Database):
 
 
 class Settings(NamedTuple):
-    """The settings of a transaction."""
-
     isolation: str
     values: list[tuple[str, str]]
 

@@ -122,9 +122,7 @@ class DbApi(Borrowed):
 
     async def rollback(self) -> None:
         if self._has_savepoint:
-            with suppress(
-                self._driver.Error
-            ):  # the work has ended the transaction, or the connection is lost
+            with suppress(self._driver.Error):  # the work has ended the transaction, or lost the connection
                 await self.execute("ROLLBACK TO SAVEPOINT after_settings")
                 return
             self._has_savepoint = False

@@ -29,7 +29,7 @@ class Django(Database):
     def __init__(self, connection: Any) -> None:
         self.alias: str = connection.alias
         self.source = self.alias
-        self._given = connection
+        self._original = connection
         # `connections["billing"]` belongs to the thread that evaluated it. The proxy finds this thread's.
         self._connection: Any = ConnectionProxy(db.connections, self.alias)
         self._blocks: list[Any] = []
@@ -44,7 +44,7 @@ class Django(Database):
 
     async def begin(self) -> None:
         connection = self._connection
-        if self._given.settings_dict != db.connections.settings.get(self.alias):
+        if self._original.settings_dict != db.connections.settings.get(self.alias):
             raise WrongUse("this connection is not one of Django's DATABASES: pass `connections[alias]`")
         if not connection.in_atomic_block:
             if connection.errors_occurred and connection.autocommit:
@@ -82,9 +82,9 @@ class Django(Database):
 
     async def join(self) -> None:
         with suppress(db.DatabaseError):
-            self._given.validate_thread_sharing()
-            if self._given.connection is not None and not self._given.autocommit:
-                self._connection = self._given  # it may be one that `connections` does not know
+            self._original.validate_thread_sharing()
+            if self._original.connection is not None and not self._original.autocommit:
+                self._connection = self._original  # it may be one that `connections` does not know
         if self._connection.get_autocommit():
             raise WrongUse(
                 f"Django is in autocommit mode: use transaction.atomic(using={self.alias!r}) around it"
@@ -190,5 +190,4 @@ async def in_request_thread(function: Callable[[], Any]) -> Any:
 
 
 def recognize(connection: Any) -> Django | None:
-    """Return an adapter if `connection` is one of Django's."""
     return Django(connection) if isinstance(connection, ConnectionProxy | BaseDatabaseWrapper) else None

@@ -60,10 +60,8 @@ def is_in_transaction(connection: Any) -> bool:
 
 def is_closed(connection: Any) -> bool:
     """Return whether the driver has closed the connection. Django then has None in its place."""
-    if hasattr(type(connection), "is_in_transaction"):  # asyncpg
-        return (
-            getattr(connection, "_con", connection) is None or connection.is_closed()
-        )  # a pool takes it back
+    if hasattr(type(connection), "is_in_transaction"):  # asyncpg, whose pool may have taken it back
+        return getattr(connection, "_con", connection) is None or connection.is_closed()
     return (
         connection is None
         or getattr(connection, "closed", 0) in (1, 2)

@@ -40,7 +40,6 @@ _VARIABLES: Final = {
 
 
 async def is_open(database: Database, connection: Any) -> bool:
-    """Return whether the driver's connection has a transaction open."""
     if not database.is_mysql:
         return is_in_transaction(connection)
     try:
@@ -72,7 +71,7 @@ async def has_written(database: Database, connection: Any) -> bool:
 
 
 async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
-    """Python does not expose sqlite3_txn_state. But a backup is busy if its source has written."""
+    """Probe with a backup, which is busy if its source has written. Python lacks sqlite3_txn_state."""
     import sqlite3  # only here, since Python can be built without it
 
     statuses = []
@@ -136,7 +135,7 @@ async def _has_written_to_mysql(database: Database, connection: Any) -> bool:
 
 
 async def _is_in_binary_log(database: Database, before: _Counts) -> bool:
-    """The binary log joins the transaction, as a second engine, at the first write that it records."""
+    """Return whether the binary log has joined the transaction, as it does at the first write."""
     await database.execute("SAVEPOINT quorumlog_probe")
     await database.execute("RELEASE SAVEPOINT quorumlog_probe")
     return (await _counts(database)).savepoints - before.savepoints > 1

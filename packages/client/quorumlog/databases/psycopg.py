@@ -40,7 +40,7 @@ class Psycopg(DbApi):
             await super().rollback()
 
     async def renew_savepoint(self) -> None:
-        """This takes one round trip, and skips the checks of `execute`: a batch calls it for each message."""
+        """Renew the savepoint in one round trip, without the checks of `execute`. Batches call this often."""
         statements = "RELEASE SAVEPOINT work_must_not_commit; SAVEPOINT work_must_not_commit"
         await completed(self._open_cursor().execute(statements, prepare=False))
 
@@ -64,7 +64,6 @@ class AsyncPsycopg(Psycopg):
 
 
 def recognize(connection: Any) -> Psycopg | None:
-    """Return an adapter if `connection` is an open psycopg connection."""
     if isinstance(connection, psycopg.AsyncConnection):
         return AsyncPsycopg(connection, psycopg)
     return Psycopg(connection, psycopg) if isinstance(connection, psycopg.Connection) else None

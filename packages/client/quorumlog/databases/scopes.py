@@ -15,7 +15,7 @@ logger = logging.getLogger("quorumlog.client")
 
 
 @contextmanager
-def like_a_request(application: Any = None) -> Iterator[None]:
+def request_scope(application: Any = None) -> Iterator[None]:
     """Run the block with usable connections of Django, and in an `application_context` of Flask."""
     _close_old_connections()
     try:
@@ -27,7 +27,7 @@ def like_a_request(application: Any = None) -> Iterator[None]:
 
 @contextmanager
 def _logging_errors(what: str) -> Iterator[None]:
-    """A cleanup that fails must not make work fail that has had its effect."""
+    """Log the error of a cleanup, which must not fail work that has had its effect."""
     try:
         yield
     except Exception:

@@ -133,7 +133,7 @@ class Alchemy(Borrowed):
         self.is_postgres = self._connection.dialect.name == "postgresql"
 
     def _is_autocommit(self) -> bool:
-        """asyncpg has no such mode, so SQLAlchemy's wrapper around the driver's connection is asked too."""
+        """Return whether autocommit is on. asyncpg has no such mode, so SQLAlchemy's wrapper is asked too."""
         return is_autocommit(self._driver_connection) or (
             self.is_postgres and is_autocommit(self._connection.connection.dbapi_connection)
         )
@@ -207,7 +207,7 @@ class Alchemy(Borrowed):
             return await self._run(lambda: [tuple(row) for row in self._send(sql, values)])
 
     async def select_after_commit(self, sql: str) -> list[tuple[Any, ...]]:
-        """This bypasses a session, whose listeners and objects must not see another transaction."""
+        """Run a query outside the session, whose listeners and objects must not see another transaction."""
 
         def select() -> list[tuple[Any, ...]]:
             connection = self._connection
@@ -276,7 +276,7 @@ class Alchemy(Borrowed):
         if isinstance(self._inner, Session):
             self._inner.expire_all()
 
-    def why_not_shareable(self) -> str:
+    def why_not_shareable(self) -> str | None:
         for event in _END_EVENTS if isinstance(self._inner, Session) else ():
             if getattr(self._inner.dispatch, event):
                 return f"the session has a listener for {event}, which could not tell them apart"
@@ -316,7 +316,6 @@ def _synchronous(handle: Any) -> Any:
 
 
 def recognize(connection: Any) -> Alchemy | None:
-    """Return an adapter if `connection` is a SQLAlchemy connection or session."""
     if isinstance(connection, sqlalchemy.Connection | Session):
         return Alchemy(connection)
     return AsyncAlchemy(connection) if _synchronous(connection) else None

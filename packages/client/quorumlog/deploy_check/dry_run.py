@@ -7,12 +7,17 @@ only what comes back from the journal, it never gets beyond the journal's end.
 from __future__ import annotations
 
 import asyncio
+import gc
+import os
+import selectors
 import sys
 import time
+import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future
 from contextvars import ContextVar
 from itertools import chain
+from threading import Event, Thread
 from typing import Any, Final, NoReturn
 
 from .._protocol.entries import Entry
@@ -26,9 +31,8 @@ from ..workflows.serialization.refusals import describe_bug, text_of
 from ..workflows.signals import Gone, Halted
 from ..workflows.worker.suspension import with_external_waits
 from ..workflows.worker.worker import Settings, run_workflow
-from . import places
-from .freezing import FREEZER, Freezer, FreezingLoop, forever
-from .places import Stack
+from . import tracebacks
+from .tracebacks import Stack
 from .verdicts import Kind, Place, Verdict
 
 CURRENT: Final[ContextVar[DryRun | None]] = ContextVar("dry_run", default=None)
@@ -38,6 +42,93 @@ _OTHER_DATA: Final = (
     "step {id}, {name}, now gets other data than the journal has. The workflow halts if the new value reaches"
     " a later step, a child or the result"
 )
+
+
+class Freezer:
+    """Stops the tasks, timers and callbacks that descend from the context in which it was set."""
+
+    def __init__(self) -> None:
+        self.is_frozen = False
+
+    def freeze(self) -> None:
+        self.is_frozen = True
+        gc.freeze()  # the collector would close a coroutine that nothing can wake
+
+
+FREEZER: Final[ContextVar[Freezer | None]] = ContextVar("freezer", default=None)
+_WITHHELD: Final[list[object]] = []
+"""The callbacks of frozen code. One may be the last reference to a task."""
+
+
+def _unless_frozen(callback: Callable[..., object], *args: object) -> None:
+    freezer = FREEZER.get()
+    if freezer is not None and freezer.is_frozen:
+        _WITHHELD.append((callback, args))
+    else:
+        callback(*args)
+
+
+async def forever() -> NoReturn:
+    await asyncio.Event().wait()
+    raise AssertionError
+
+
+class _Selector(selectors.DefaultSelector):
+    """Tells when its loop has nothing to do but wait."""
+
+    on_idle: Callable[[], None] | None = None
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout != 0 and self.on_idle is not None:
+            self.on_idle()
+        return super().select(timeout)
+
+
+class FreezingLoop(asyncio.SelectorEventLoop):
+    """Runs in a thread of its own until the process ends, and obeys each `Freezer`."""
+
+    def __init__(self) -> None:
+        self._idle_selector = _Selector()
+        super().__init__(self._idle_selector)
+        self._start_thread()
+
+    def when_idle(self, callback: Callable[[], None] | None) -> None:
+        """From now on, call `callback` whenever no task is ready. It must not make one ready."""
+        self._idle_selector.on_idle = callback
+
+    def park(self) -> NoReturn:
+        """Never return, so that even running code can be frozen. A new thread takes the loop over."""
+        if task := asyncio.current_task():
+            asyncio._leave_task(self, task)
+        self._thread_id = None  # or the loop would count as running
+        self._start_thread()
+        Event().wait()
+        raise AssertionError
+
+    def _start_thread(self) -> None:
+        self.thread = Thread(target=self._run, daemon=True, name="replays")
+        self.thread.start()
+
+    def _run(self) -> None:
+        try:
+            self.run_forever()
+        except BaseException:  # as after `sys.exit` in a workflow, which would end a worker too
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
+        return super().call_soon(_unless_frozen, callback, *args, context=context)
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Any, *args: Any, context: Any = None
+    ) -> asyncio.Handle:
+        return super().call_soon_threadsafe(_unless_frozen, callback, *args, context=context)
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Any, *args: Any, context: Any = None
+    ) -> asyncio.TimerHandle:
+        return super().call_at(when, _unless_frozen, callback, *args, context=context)
 
 
 class DryConnection(Connection):
@@ -78,7 +169,7 @@ class DryRun(Execution):
     loop: FreezingLoop
 
     def __init__(self, workflow: Answer, connection: DryConnection, settings: Settings) -> None:
-        """`workflow` comes from the coordinator, and has its whole journal."""
+        """Prepare to replay `workflow`, which comes from the coordinator with its whole journal."""
         super().__init__(workflow["gid"], _as_claimed(workflow), connection, _NoEffects(), sys.maxsize)
         self.cluster, self._settings = settings.cluster, settings
         self.verdict: Future[Verdict] = Future()
@@ -112,18 +203,18 @@ class DryRun(Execution):
 
     def give_up(self, cause: str) -> None:
         """End without a judgement."""
-        self._conclude("unchecked", cause, self._place([places.of_caller()]))
+        self._conclude("unchecked", cause, self._place([tracebacks.of_caller()]))
 
     def timed_out(self, seconds: float) -> Verdict:
         """Return the verdict on a replay that has made no progress. This is for another thread."""
         cause = f"its code outside steps has computed or waited for {seconds:g} s"
-        stacks = chain(places.of_busy_threads(self.loop.thread), self._stacks_of_tasks())
+        stacks = chain(tracebacks.of_busy_threads(self.loop.thread), self._stacks_of_tasks())
         return self._unsent or Verdict("unchecked", cause, *self._place(stacks))
 
     async def withhold(self, call: str) -> NoReturn:
         """Wait in place of a call of another workflow that is not in the journal."""
         cause = f"to replay its journal, a worker would {call}, which the check does not do"
-        stacks = chain([places.of_caller()], self._stacks_of_tasks())
+        stacks = chain([tracebacks.of_caller()], self._stacks_of_tasks())
         self._unsent = self._unsent or Verdict("unchecked", cause, *self._place(stacks))
         await forever()
 
@@ -135,7 +226,7 @@ class DryRun(Execution):
     async def perform(self, operation: Operation, inputs: Inputs | None = None) -> Entry:
         outcome = await super().perform(operation, inputs)
         if self._has_other_data(operation) or self._has_lost_undo(operation):
-            self._changed[operation.id] = self._place([places.of_caller()])
+            self._changed[operation.id] = self._place([tracebacks.of_caller()])
         return outcome
 
     async def _end_steps(self, function: asyncio.Task[Any], reason: str) -> None:
@@ -149,7 +240,7 @@ class DryRun(Execution):
 
     def halt(self, error: Halted) -> None:
         raised = error.__context__ or error  # the function may have left a recorded step out by raising
-        place = self._place([places.of_caller(), places.of_error(raised)])
+        place = self._place([tracebacks.of_caller(), tracebacks.of_error(raised)])
         self._conclude("would_halt", text_of(error), place)
         super().halt(error)
 
@@ -159,7 +250,7 @@ class DryRun(Execution):
 
     async def _halt(self, error: Exception) -> NoReturn:
         cause = text_of(error) if isinstance(error, Halted) else describe_bug(error)
-        self._conclude("would_halt", cause, self._place([places.of_error(error)]))
+        self._conclude("would_halt", cause, self._place([tracebacks.of_error(error)]))
         await forever()
 
     # --- the verdict ----------------------------------------------------------------------------------------
@@ -224,13 +315,13 @@ class DryRun(Execution):
             self.verdict.set_result(Verdict(kind, self._for_operators(cause), *place))
 
     def _place(self, stacks: Iterable[Stack]) -> Place:
-        return places.place_in(self.function, stacks)
+        return tracebacks.place_in(self.function, stacks)
 
     def _place_of(self, step: Operation | None) -> Place:
         return self._changed.get(step.id if step else "") or self._place([])
 
     def _stacks_of_tasks(self) -> Iterable[Stack]:
-        return map(places.of_task, [*self.tasks][::-1])
+        return map(tracebacks.of_task, [*self.tasks][::-1])
 
 
 def _as_claimed(workflow: Answer) -> Answer:

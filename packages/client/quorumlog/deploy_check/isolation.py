@@ -19,8 +19,7 @@ from ..workflows import SyncWorkflows, WorkflowClient, Workflows
 from ..workflows.calls.requests import Call
 from ..workflows.calls.service_client import ServiceClient
 from ..workflows.journal.connection import AccessDenied, Answer, Connection, HttpTransport, Transport
-from .dry_run import CURRENT
-from .freezing import forever
+from .dry_run import CURRENT, forever
 from .verdicts import CheckFailed
 
 OPENED_IN: Final[dict[str, Context]] = {}
@@ -30,7 +29,7 @@ _READS: Final = frozenset(("result", "progress", "history"))
 
 
 def isolate() -> None:
-    """Call this before the service is imported."""
+    """Patch the library's workers and clients. Call this before the service is imported."""
     patches: list[tuple[type, str, object]] = [
         (Workflows, "open", _note_context),
         (Workflows, "serve", _refuse_to_serve),
@@ -71,7 +70,7 @@ class _Reader(ServiceClient):
         except WorkflowNotFound:
             await _withhold(f"start a workflow of {call.name}")
 
-    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
+    async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
         await _withhold("cancel another workflow" if route == "cancel" else "send to another workflow")
 
     async def wait(self, gid: str) -> NoReturn:

@@ -34,9 +34,8 @@ from ..projects import import_object
 from ..workflows import SyncWorkflows, Workflows
 from ..workflows.journal.connection import Answer
 from ..workflows.serialization.refusals import describe_bug
-from . import places
-from .dry_run import DryConnection, DryRun
-from .freezing import FreezingLoop
+from . import tracebacks
+from .dry_run import DryConnection, DryRun, FreezingLoop
 from .isolation import OPENED_IN, isolate, read_page, transport_of, with_whole_journal
 from .verdicts import CheckFailed, Job, Verdict
 
@@ -64,7 +63,7 @@ def main() -> NoReturn:
         try:
             _Replayer(job, events).run()
         except CheckFailed as error:
-            _tell(events, "failed", text=str(error), is_usage=error.is_usage)
+            _emit(events, "failed", text=str(error), is_usage=error.is_usage)
         sys.stdout.flush()
     except BaseException:
         traceback.print_exc()
@@ -72,7 +71,7 @@ def main() -> NoReturn:
         os._exit(0)
 
 
-def _tell(events: TextIO, event: str, **fields: object) -> None:
+def _emit(events: TextIO, event: str, **fields: object) -> None:
     events.write(json.dumps({"event": event, **fields}) + "\n")
     events.flush()
 
@@ -84,7 +83,7 @@ def _load(job: Job) -> Workflows:
         found = import_object(job.target)
     except (Exception, SystemExit) as error:
         traceback.print_exc()
-        file, line = places.place_in(None, [places.of_error(error)])
+        file, line = tracebacks.place_in(None, [tracebacks.of_error(error)])
         where = f" ({file}:{line})" if file else ""
         raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage=True) from None
     flows = found._flows if isinstance(found, SyncWorkflows) else found
@@ -97,14 +96,13 @@ def _load(job: Job) -> Workflows:
     sys.modules["__main__"] = sys.modules[job.target.partition(":")[0]]
     for variable, value in OPENED_IN.get(flows._settings.service, {}).items():
         variable.set(value)
-    logging.getLogger(
-        "quorumlog.workflows"
-    ).disabled = True  # `run.logger` would report what has not happened
+    # `run.logger` would report what has not happened.
+    logging.getLogger("quorumlog.workflows").disabled = True
     return flows
 
 
 class _Replayer:
-    """Runs in the main thread, which stays free to notice a replay that hangs."""
+    """Replays workflows. It runs in the main thread, which stays free to notice a replay that hangs."""
 
     def __init__(self, job: Job, events: TextIO) -> None:
         self._job, self._events = job, events
@@ -118,7 +116,7 @@ class _Replayer:
         self._loop = FreezingLoop()
         self._frozen: list[tuple[DryRun, asyncio.Task[None]]] = []
         self._entries = self._bytes = 0
-        _tell(events, "loaded", service=self._settings.service)
+        _emit(events, "loaded", service=self._settings.service)
 
     @property
     def _is_full(self) -> bool:
@@ -128,24 +126,24 @@ class _Replayer:
         )
 
     def run(self) -> None:
-        """Raises CheckFailed."""
+        """Replay workflows until none is left or the process is full. Raises CheckFailed."""
         page = self._wait(read_page(self._connection, after=self._job.after))
         shares = self._job.shares or (2 if page["count"] >= DIVIDED_FROM else 1)
-        _tell(self._events, "listed", count=page["count"], in_use=page["in_use"], shares=shares)
+        _emit(self._events, "listed", count=page["count"], in_use=page["in_use"], shares=shares)
         while page["workflows"]:
             for workflow in page["workflows"]:
                 if crc32(workflow["gid"].encode()) % shares != self._job.share:
                     continue
                 names = {"gid": workflow["gid"], "function": workflow.get("function", "")}
                 try:
-                    _tell(self._events, "judged", **names, verdict=self._judge(workflow))
+                    _emit(self._events, "judged", **names, verdict=self._judge(workflow))
                 except _Stuck as stuck:
-                    _tell(self._events, "stuck", **names, verdict=stuck.args[0])
+                    _emit(self._events, "stuck", **names, verdict=stuck.args[0])
                     return
                 if self._frozen and self._is_full:
                     return
             page = self._wait(read_page(self._connection, after=page["workflows"][-1]["gid"]))
-        _tell(self._events, "finished")
+        _emit(self._events, "finished")
 
     def _judge(self, workflow: Answer) -> Verdict:
         job = self._job
@@ -175,7 +173,7 @@ class _Replayer:
             self._frozen.append((run, asyncio.create_task(run.judge(), context=copy_context())))
             return run
 
-        _tell(self._events, "begun", gid=workflow["gid"], function=workflow["function"])
+        _emit(self._events, "begun", gid=workflow["gid"], function=workflow["function"])
         self._entries += workflow["length"]
         self._bytes += len(workflow["arguments"]) + sum(
             len(each.get("data", "")) for each in workflow["entries"]

@@ -1,4 +1,4 @@
-"""What the command asks of a replayer, and what it learns about each workflow."""
+"""The job that the command gives a replayer, and the verdicts that it gets back."""
 
 from __future__ import annotations
 

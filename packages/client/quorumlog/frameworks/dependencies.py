@@ -1,4 +1,4 @@
-"""Has FastAPI supply the parameters of a participant's function that it supplies to any endpoint.
+"""Lets FastAPI supply the parameters of a participant's function, as it does for any endpoint.
 
 The endpoint's signature lists those parameters, so FastAPI resolves them before the barrier is asked: also
 for a duplicate, a null compensation or an XA decision. It lists no parameter with a plain default, and not
@@ -34,7 +34,7 @@ class Dependencies:
     """The parameters of one function, by who supplies them."""
 
     def __init__(self, function: Function, connect: Source) -> None:
-        """Raises TypeError if a dependency would be skipped, or the handle has no parameter."""
+        """Classify the parameters. Raises TypeError for a skipped dependency, or a missing handle."""
         self._function = function
         self._context: dict[str, str] = {}
         """For each parameter that gets a part of the context, the key of that part."""
@@ -176,17 +176,17 @@ def _has_other_handle(roles: Roles) -> bool:
     return roles.handle.annotation is Any or not is_scalar(roles.handle.annotation)
 
 
-def _hidden_function(function: Function) -> str:
+def _hidden_function(function: Function) -> str | None:
     """Return the name of a function with dependencies that a decorator has wrapped without saying so."""
     wrapper: Callable[..., Any] = inspect.unwrap(function.work)
     if not function.takes_any_position:
-        return ""
+        return None
     for cell in getattr(wrapper, "__closure__", None) or ():
         with suppress(ValueError):  # the cell is empty
             inner = cell.cell_contents
             if inspect.isfunction(inner) and any(map(_marker, Function(inner, {}).parameters)):
                 return inner.__name__
-    return ""
+    return None
 
 
 def _converted(name: str, value: Any, annotation: Any) -> Any:

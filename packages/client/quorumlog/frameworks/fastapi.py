@@ -64,16 +64,7 @@ def fastapi_check_back(connect: Source, *, signing_secret: Secrets = None) -> Fa
     Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
     the barrier's table whether the local transaction committed, or how an earlier call ended.
 
-    Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
-            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
-
-    Raises:
-        TypeError: `connect` cannot give each request its own connection.
-        ValueError: A secret is empty or malformed.
+    The arguments and exceptions are those of `fastapi_participant`.
     """
     return check_back(connect, signing_secret, _view)
 
@@ -95,15 +86,11 @@ def fastapi_reservations(
     the transaction the same payload. It needs the tables of `reservations.create_table`.
 
     Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`.
+        connect, signing_secret: As for `fastapi_participant`.
         table: The name of your table, optionally with its schema.
         key: The name of the unique column that identifies a row.
         column: The name of the integer column that holds the available amount.
         reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
-            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.
@@ -166,7 +153,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
 
 
 def _head(request: starlette.requests.Request) -> tuple[str, str, str, Mapping[str, str]]:
-    """The path is the one that was routed. `request.url` is built from the header Host, too."""
+    """Return the method, the routed path, the root path and the headers. `request.url` depends on Host."""
     scope = request.scope  # a request that a unit test has made may lack some of these
     headers: Mapping[str, str] = request.headers if "headers" in scope else {}
     return scope.get("method", ""), scope.get("path", ""), scope.get("root_path", ""), headers

@@ -10,8 +10,7 @@ from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from .calls import Answer, Call, check_back, participant, reservations
-from .order import warn_of_guards
+from .calls import Answer, Call, check_back, participant, reservations, warn_of_guards
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -57,16 +56,7 @@ def flask_check_back(connect: Source, *, signing_secret: Secrets = None) -> Flas
     Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
     the barrier's table whether the local transaction committed, or how an earlier call ended.
 
-    Args:
-        connect: The service's database, which must be synchronous: a function that opens a connection, such
-            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
-            `django.db.connection`.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
-            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
-
-    Raises:
-        TypeError: `connect` cannot give each request its own connection.
-        ValueError: A secret is empty or malformed.
+    The arguments and exceptions are those of `flask_participant`.
     """
     return check_back(connect, signing_secret, _view)
 
@@ -88,15 +78,11 @@ def flask_reservations(
     the transaction the same payload. It needs the tables of `reservations.create_table`.
 
     Args:
-        connect: The service's database, which must be synchronous: a function that opens a connection, such
-            as `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; or
-            `django.db.connection`.
+        connect, signing_secret: As for `flask_participant`.
         table: The name of your table, optionally with its schema.
         key: The name of the unique column that identifies a row.
         column: The name of the integer column that holds the available amount.
         reserved_s: Seconds until a reservation expires unless a transaction takes it over. Defaults to 600.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
-            environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each request its own connection.

@@ -94,13 +94,9 @@ def grpc_check_back(
     local transaction committed, or how an earlier call ended. Its request and its response are empty.
 
     Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`.
+        connect, signing_secret: As for `grpc_participant`.
         asynchronous: Return an `async def` method for `grpc.aio`, as an asynchronous database requires. Off
             by default.
-        signing_secret: One or more secrets with which calls must be signed, as for `grpc_participant`.
-            Defaults to the environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
         TypeError: `connect` cannot give each call its own connection.
@@ -259,10 +255,8 @@ class _Context:
 
 
 class _Invocation:
-    """One call of a method."""
-
     def __init__(self, work: Callable[..., Any] | None, *args: Any) -> None:
-        """`args` are the servicer, if there is one, the request, and the context."""
+        """Wrap a call. `args` are the servicer, if there is one, the request, and the context."""
         self._work = work
         *self._servicer, self._request, self._context = args
         self._responses: dict[str, Any] = {}

@@ -41,7 +41,7 @@ class Function:
     """A participant's function, and its parameters."""
 
     def __init__(self, work: Callable[..., Any], local_names: Mapping[str, Any]) -> None:
-        """`local_names` has the variables where the function is decorated, which its annotations may use."""
+        """Inspect `work`, whose annotations may use the variables `local_names`."""
         self.work = work
         self.name = getattr(work, "__name__", type(work).__name__)
         parameters = signature_of(work).parameters.values()
@@ -74,8 +74,8 @@ class Function:
 
     def call(self, roles: Roles, handle: Any, payload: Any, named: Mapping[str, Any]) -> Any:
         """Call the function. The handle and the payload go by position if they can, as decorators expect."""
-        given = [(roles.handle, handle), (roles.payload, payload)]
-        own = {parameter.name: value for parameter, value in given if parameter is not None}
+        supplied = [(roles.handle, handle), (roles.payload, payload)]
+        own = {parameter.name: value for parameter, value in supplied if parameter is not None}
         keywords = {**named, **own}
         positional = []
         for each in self.parameters:
@@ -84,7 +84,7 @@ class Function:
                 break
             positional.append(keywords.pop(each.name))
         if self.takes_any_position:
-            positional += (value for parameter, value in given if parameter is None)
+            positional += (value for parameter, value in supplied if parameter is None)
         return self.work(*positional, **keywords)
 
     def bind(

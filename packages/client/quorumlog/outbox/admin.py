@@ -63,7 +63,7 @@ class Status(NamedTuple):
     stuck: list[Stuck]
 
 
-class Survey(NamedTuple):
+class Backlog(NamedTuple):
     """What `outbox list` prints."""
 
     status: Status
@@ -80,29 +80,22 @@ def status(connection: Source) -> Status | Awaitable[Status]:
     """Return the backlog: how many messages are pending, the age of the oldest, and which are stuck and why.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
     """
 
-    async def look(database: Database) -> Status:
-        return (await _survey(database)).status
+    async def read_status(database: Database) -> Status:
+        return (await read_backlog(database)).status
 
-    found: Status | Awaitable[Status] = use(connection, look)
+    found: Status | Awaitable[Status] = use(connection, read_status)
     return found
 
 
-def survey(connection: Source) -> Any:
-    """Return a `Survey`, or an awaitable of it."""
-    return use(connection, _survey)
-
-
-async def _survey(database: Database) -> Survey:
+async def read_backlog(database: Database) -> Backlog:
     database.only_reads = True
     return await transact(database, _read)
 
 
-async def _read(database: Database) -> Survey:
+async def _read(database: Database) -> Backlog:
     [(waiting, oldest, unreadable)] = await database.select(
         "SELECT COUNT(*), MIN(created_unix_ms),"  # noqa: S608 - constants
         f" COUNT(CASE WHEN reason <> '' AND url = '{UNREADABLE_URL}' THEN 1 END)"
@@ -115,7 +108,7 @@ async def _read(database: Database) -> Survey:
     )
     stuck = await _stuck(database, [number for (number,) in firsts[:STUCK_MAX]]) if firsts else []
     age_s = max(0, now_ms() - oldest) / 1000 if waiting else 0.0
-    return Survey(Status(waiting, age_s, stuck), len(firsts) > STUCK_MAX, unreadable)
+    return Backlog(Status(waiting, age_s, stuck), len(firsts) > STUCK_MAX, unreadable)
 
 
 async def _stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:
@@ -177,9 +170,7 @@ def retry(connection: Source, message_id: str, *, dropped: bool = False) -> bool
     """Skip the backoff of a message, so that a relay retries it at its next poll.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         message_id: The id that `add` returned, or that `status` lists.
         dropped: Also reopen the message if it was dropped. It goes behind the pending messages of its key,
             and still takes effect only once. One that is unreadable, or whose reversal had begun, stays
@@ -214,9 +205,7 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
     deleted, after a week.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         message_id: The id that `add` returned, or that `status` lists.
 
     Returns:

@@ -1,7 +1,7 @@
 """The commands `quorumlog outbox ...`: run a relay or a consumer, look messages up, and retry or drop them.
 
 They also work without the server, as `python -m quorumlog outbox ...`, so they import nothing from its
-command line.
+command line. `relay` and `consume` first wait for the database, and check its tables.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from .._standard_error import queue_standard_error
-from ..databases import Database, Source, WrongUse, transact
+from ..databases import Database, Source, WrongUse, transact, use
 from ..databases.outages import is_setup_mistake
 from ..databases.scopes import close_connections
 from ..io import DaemonThread
 from ..projects import HELP, describe_mistake, import_object, load_source
 from ..tables.creation import UnusableTable, may_be_missing
 from ..tables.definitions import BARRIER, OUTBOX, Table
-from .admin import STUCK_MAX, drop, drop_unreadable, retry, survey
+from .admin import STUCK_MAX, drop, drop_unreadable, read_backlog, retry
 from .consumer import Consumer
 from .queries import MessageInfo, find, payloads_of
 from .relay import Relay
@@ -35,9 +35,9 @@ from .relay.loop import until_signal
 from .table import FAILURES_MAX, use_database
 from .throttled_log import ThrottledLog, first_line
 
-Finish: TypeAlias = Callable[[Any], Any]
+Resolve: TypeAlias = Callable[[Any], Any]
 """Returns its argument, after awaiting it if that is awaitable."""
-Command: TypeAlias = Callable[[argparse.Namespace, Source, Finish], "str | None"]
+Command: TypeAlias = Callable[[argparse.Namespace, Source, Resolve], "str | None"]
 """Runs a command. Returns an error message if it was given an id or a key that it could not find."""
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
@@ -84,25 +84,25 @@ def main(arguments: Sequence[str], program: str) -> int:
     try:
         source = load_source(args.source)
     except ValueError as error:
-        return _complain(command, f"{args.source}: {error}", 2)
-    printed = io.StringIO()  # written afterwards, so that a full disk is not blamed on the database
+        return _print_error(command, f"{args.source}: {error}", 2)
+    output = io.StringIO()  # written afterwards, so that a full disk is not blamed on the database
     try:
         with (
-            nullcontext() if args.run in (_relay, _consume) else redirect_stdout(printed),
+            nullcontext() if args.run in (_relay, _consume) else redirect_stdout(output),
             closing(asyncio.Runner()) as runner,  # one event loop, to which a pool's connections belong
         ):
-            complaint = args.run(args, source, partial(_finish, runner))
+            problem = args.run(args, source, partial(_resolve, runner))
     except _BadSetting as error:
-        return _complain(command, str(error), 2)
+        return _print_error(command, str(error), 2)
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # of any driver
         if is_setup_mistake(error):
-            return _complain(command, f"{args.source}: {describe_mistake(error)}", 2)
-        return _complain(command, f"database error: {str(error) or type(error).__name__}", 1)
+            return _print_error(command, f"{args.source}: {describe_mistake(error)}", 2)
+        return _print_error(command, f"database error: {str(error) or type(error).__name__}", 1)
     if sys.stdout is not None:  # the caller may have closed it
-        sys.stdout.write(printed.getvalue())
-    return _complain(command, complaint, 1) if complaint else 0
+        sys.stdout.write(output.getvalue())
+    return _print_error(command, problem, 1) if problem else 0
 
 
 def build_parser(program: str) -> argparse.ArgumentParser:
@@ -179,7 +179,7 @@ def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
     add("--json", action="store_true", help="print JSON")
 
 
-def _complain(command: str, text: str, exit_status: int) -> int:
+def _print_error(command: str, text: str, exit_status: int) -> int:
     sys.stderr.write(f"{command}: {_one_line(text)}\n")
     return exit_status
 
@@ -192,11 +192,11 @@ def _printable(text: str) -> str:
     return "".join(each if each.isprintable() else " " for each in text)
 
 
-def _relay(args: argparse.Namespace, source: Source, finish: Finish) -> None:
-    finish(_serve(partial(Relay, source), source, Needs([OUTBOX])))
+def _relay(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
+    resolve(_serve(partial(Relay, source), source, Requirements([OUTBOX])))
 
 
-def _consume(args: argparse.Namespace, source: Source, finish: Finish) -> None:
+def _consume(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
     names = ["name", "reverse", "check_back", "failures_max", "id_header", "tombstones"]
     names += ["concurrency", "share_transactions", "forget_after_s"]
     try:
@@ -204,20 +204,20 @@ def _consume(args: argparse.Namespace, source: Source, finish: Finish) -> None:
     except (Exception, SystemExit) as error:
         raise _BadSetting(f"{args.url}: {describe_mistake(error)}") from None
     new = partial(Consumer, source, args.broker, handler, **{name: getattr(args, name) for name in names})
-    finish(_serve(new, source, Needs([OUTBOX, BARRIER], inspect.iscoroutinefunction(handler))))
+    resolve(_serve(new, source, Requirements([OUTBOX, BARRIER], inspect.iscoroutinefunction(handler))))
 
 
-def _serve(new_relay: Callable[[], Relay], source: Source, needs: Needs) -> Awaitable[None]:
+def _serve(new_relay: Callable[[], Relay], source: Source, requirements: Requirements) -> Awaitable[None]:
     try:
         relay = new_relay()
     except (ImportError, TypeError, ValueError) as error:
         raise _BadSetting(error) from None
     logging.basicConfig(format=_LOG_FORMAT, level=logging.INFO)
-    return until_signal(partial(check_and_run, relay, source, needs))
+    return until_signal(partial(check_and_run, relay, source, requirements))
 
 
-def _list(args: argparse.Namespace, source: Source, finish: Finish) -> None:
-    found, has_more, unreadable = finish(survey(source))
+def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
+    found, has_more, unreadable = resolve(use(source, read_backlog))
     if args.json:
         stuck = [each._asdict() for each in found.stuck]
         fields = {"stuck": stuck, "has_more_stuck": has_more, "unreadable": unreadable}
@@ -238,15 +238,15 @@ def _list(args: argparse.Namespace, source: Source, finish: Finish) -> None:
         sys.stdout.write(f"{unreadable} records are unreadable. If no setting is to blame, {advice}\n")
 
 
-def _show(args: argparse.Namespace, source: Source, finish: Finish) -> str | None:
+def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
     options = {name: getattr(args, name) for name in ("key", "consumer", "after", "limit")}
     try:
-        found: list[MessageInfo] = finish(find(source, args.id, **options))
+        found: list[MessageInfo] = resolve(find(source, args.id, **options))
     except ValueError as error:
         raise _BadSetting(error) from None
     after = found[-1].number if len(found) == args.limit else None
     is_missing = not found and not args.after and (args.id is not None or args.key is not None)
-    payloads: dict[int, str] = finish(payloads_of(source, found)) if args.payload else {}
+    payloads: dict[int, str] = resolve(payloads_of(source, found)) if args.payload else {}
     if args.json:
         messages = [each._asdict() for each in found]
         if args.payload:
@@ -277,44 +277,46 @@ def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
     return "".join(lines)
 
 
-def _retry(args: argparse.Namespace, source: Source, finish: Finish) -> str | None:
-    if not (others := [each for each in args.ids if not finish(retry(source, each, dropped=args.dropped))]):
+def _retry(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
+    if not (missing := [each for each in args.ids if not resolve(retry(source, each, dropped=args.dropped))]):
         return None
     advice = "To reopen one that was dropped, add --dropped."
     if args.dropped:
         advice = "Only a dropped one can be reopened, and not if it is unreadable or its reversal had begun."
-    return f"no pending message: {', '.join(others)}. {advice}"
+    return f"no pending message: {', '.join(missing)}. {advice}"
 
 
-def _drop(args: argparse.Namespace, source: Source, finish: Finish) -> str | None:
+def _drop(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
     if bool(args.ids) == bool(args.unreadable):
         raise _BadSetting("give either ids or --unreadable CONSUMER")
     if args.ids:
-        others = [each for each in args.ids if not finish(drop(source, each))]
-        return f"no pending message: {', '.join(others)}" if others else None
-    if not (count := finish(drop_unreadable(source, args.unreadable))):
+        missing = [each for each in args.ids if not resolve(drop(source, each))]
+        return f"no pending message: {', '.join(missing)}" if missing else None
+    if not (count := resolve(drop_unreadable(source, args.unreadable))):
         return f"the consumer {args.unreadable} has no unreadable records"
     sys.stdout.write(f"dropped {count} unreadable records\n")
     return None
 
 
-def _finish(runner: asyncio.Runner, result: Any) -> Any:
+def _resolve(runner: asyncio.Runner, result: Any) -> Any:
     async def wait() -> Any:
         return await result
 
     return runner.run(wait()) if inspect.isawaitable(result) else result
 
 
-class Needs(NamedTuple):
+class Requirements(NamedTuple):
     """What a relay or a consumer needs of its database."""
 
     tables: list[Table]
     async_driver: bool = False
 
 
-async def check_and_run(relay: Relay, source: Source, needs: Needs, stopped: asyncio.Event) -> None:
+async def check_and_run(
+    relay: Relay, source: Source, requirements: Requirements, stopped: asyncio.Event
+) -> None:
     """Run a relay or a consumer once its database answers. Raises what a mistake in the set-up causes."""
-    checking = asyncio.create_task(_until_usable(source, needs))
+    checking = asyncio.create_task(_until_usable(source, requirements))
     stopping = asyncio.create_task(stopped.wait())
     await asyncio.wait([checking, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
@@ -323,12 +325,14 @@ async def check_and_run(relay: Relay, source: Source, needs: Needs, stopped: asy
         await relay.run(stopped)
 
 
-async def _until_usable(source: Source, needs: Needs) -> None:
+async def _until_usable(source: Source, requirements: Requirements) -> None:
     thread, log = DaemonThread("outbox check"), ThrottledLog()
     try:
         while True:
             try:
-                return await use_database(source, partial(transact, body=partial(_check, needs)), thread)
+                return await use_database(
+                    source, partial(transact, body=partial(_check, requirements)), thread
+                )
             except Exception as error:
                 if is_setup_mistake(error):
                     raise
@@ -339,11 +343,11 @@ async def _until_usable(source: Source, needs: Needs) -> None:
         thread.shutdown()
 
 
-async def _check(needs: Needs, database: Database) -> None:
-    if needs.async_driver and not database.is_asynchronous:
+async def _check(requirements: Requirements, database: Database) -> None:
+    if requirements.async_driver and not database.is_asynchronous:
         raise WrongUse("it is not asynchronous, so define the consumer's function with `def`")
     await database.limit_lock_waits()
-    for table in needs.tables:
+    for table in requirements.tables:
         try:
             await database.select(f"SELECT {', '.join(table.columns)} FROM {table.name} WHERE 1 = 0")  # noqa: S608
         except Exception as error:

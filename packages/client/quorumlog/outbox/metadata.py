@@ -18,7 +18,7 @@ PARTITION_CHARACTERS_MAX: Final = 48
 
 
 class Metadata(NamedTuple):
-    """A field that has its default is not stored. design/outbox.md says who writes and reads each."""
+    """The extra fields of a message. Defaults are not stored. design/outbox.md says who uses each."""
 
     partition: str = ""
     keyless: bool = False
@@ -38,7 +38,6 @@ class Metadata(NamedTuple):
     @staticmethod
     @lru_cache(maxsize=64)  # most messages have the same
     def parse(check_back: str) -> Metadata:
-        """Return the metadata in a value of the column."""
         stored, defaults = _fields_in(check_back), Metadata._field_defaults
         return Metadata(**{name: type(defaults[name])(stored[name]) for name in stored.keys() & defaults})
 

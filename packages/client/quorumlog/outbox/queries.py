@@ -98,9 +98,7 @@ def find(
     never existed.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         message_id: The id that `add` returned, or that `status` lists.
         key: The key that was passed to `add`.
         consumer: Look for this id or key among the messages that the `Consumer` with this name has received.
@@ -126,11 +124,11 @@ def find(
             return [row for row in await _select(database, "id = ?", stored_id) if row.number > after]
         return await _select(database, "number > ? ORDER BY number LIMIT ?", after, limit)
 
-    async def look(database: Database) -> list[MessageInfo]:
+    async def query_rows(database: Database) -> list[MessageInfo]:
         database.only_reads = True
         return [_info(row) for row in sorted(await transact(database, read))[:limit]]
 
-    found: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, look)
+    found: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, query_rows)
     return found
 
 

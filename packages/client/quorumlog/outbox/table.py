@@ -13,7 +13,7 @@ from .._protocol.trace_context import TraceContext, read_trace
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
 from ..databases.base import Result
-from ..databases.scopes import like_a_request
+from ..databases.scopes import request_scope
 from ..databases.statements import insert_rows
 from ..http import split_url
 from ..io import DaemonThread, LoopIo
@@ -118,9 +118,7 @@ def create_table(connection: Source) -> Awaitable[None] | None:
     """Create the table `quorumlog_outbox` and its indexes if they do not exist.
 
     Args:
-        connection: The database: a function that opens a connection, an open connection, a SQLAlchemy engine
-            or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is asynchronous,
-            await the result.
+        connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
     Raises:
         quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
@@ -199,7 +197,7 @@ def store(
     check_back: str = "",
     failures_max: int = FAILURES_MAX,
 ) -> str | Awaitable[str]:
-    """Like `add`, for URLs that are known to be valid, and a payload that is JSON already."""
+    """Add a message whose URLs are known to be valid, and whose payload is JSON already."""
     gid = new_gid()
     message_key = gid if key in ("", None) else check_name("key", str(key), 128)
     check_size(url, gid, message_key, content)
@@ -318,9 +316,9 @@ def run_transaction(
     return result
 
 
-def use_like_a_request(connect: Source, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
+def use_in_request_scope(connect: Source, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
     """Run `body` on a connection that no other thread has. If that is asynchronous, await the result."""
-    with like_a_request():
+    with request_scope():
         return use(connect, body)
 
 
@@ -328,7 +326,7 @@ async def use_database(
     connect: Source, body: Callable[[Database], Coroutine[Any, Any, Result]], thread: DaemonThread
 ) -> Result:
     """Run `body` on a connection: in the thread, or on this loop if the database is asynchronous."""
-    result: Result = await LoopIo().call(lambda: use_like_a_request(connect, body), thread)
+    result: Result = await LoopIo().call(lambda: use_in_request_scope(connect, body), thread)
     return result
 
 

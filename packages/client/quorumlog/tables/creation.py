@@ -48,7 +48,7 @@ def create(source: Source, *tables: Table) -> Awaitable[None] | None:
 
     async def create_all(database: Database) -> None:
         for number, table in enumerate(tables):
-            existing = await _look(database, table) or await _create(database, *tables[number:])
+            existing = await _inspect(database, table) or await _create(database, *tables[number:])
             if problem := _problem(table, existing):
                 raise UnusableTable(
                     f"the table {table.name} cannot work: {problem}. {_command(database, table)} prints the"
@@ -67,7 +67,7 @@ def may_be_missing(database: Database, error: Exception) -> bool:
     return not _MISSING.isdisjoint(database.error_codes(error))
 
 
-async def _look(database: Database, table: Table) -> Existing | None:
+async def _inspect(database: Database, table: Table) -> Existing | None:
     database.only_reads = True
     try:
         return await transact(database, lambda database: describe(database, table.name))
@@ -78,7 +78,7 @@ async def _look(database: Database, table: Table) -> Existing | None:
 async def _create(database: Database, table: Table, *following: Table) -> Existing:
     """Create a table and return it. If that is not possible, the advice covers the following ones too."""
     failure = await _attempt(database, table.statements(_dialect(database)))
-    existing = await _look(database, table)
+    existing = await _inspect(database, table)
     if existing is None:
         raise UnusableTable(
             f"the table {table.name} is missing or not accessible, and could not be created"
@@ -88,8 +88,8 @@ async def _create(database: Database, table: Table, *following: Table) -> Existi
     return existing
 
 
-def _problem(table: Table, existing: Existing) -> str:
-    """Return why an existing table cannot work, or ""."""
+def _problem(table: Table, existing: Existing) -> str | None:
+    """Return why an existing table cannot work, or None."""
     if missing := [column for column in table.columns if column not in existing.columns]:
         lack = f"it lacks the columns {', '.join(missing)}"
         if table is BARRIER and "create_time" in existing.columns:
@@ -104,7 +104,7 @@ def _problem(table: Table, existing: Existing) -> str:
         )
     if not any(index.is_unique and {*index.columns} == {*table.primary_key} for index in existing.indexes):
         return f"it lacks the primary key ({', '.join(table.primary_key)})"
-    return ""
+    return None
 
 
 async def _add_indexes(database: Database, table: Table, existing: Existing) -> None:
@@ -118,7 +118,7 @@ async def _add_indexes(database: Database, table: Table, existing: Existing) -> 
     if not missing(existing):
         return
     failure = await _attempt(database, missing(existing))
-    if statements := missing(await _look(database, table) or existing):
+    if statements := missing(await _inspect(database, table) or existing):
         logger.warning(
             "the table %s is slow because it lacks indexes, which could not be created (%s)."
             " As its owner, run: %s",

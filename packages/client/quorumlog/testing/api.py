@@ -12,9 +12,8 @@ from ..databases import Source
 from ..errors import RolledBack
 from ..outbox import Relay
 from ..transactions import Saga
-from ..values import InvalidValue, result_type
+from ..values import InvalidValue, from_stored, result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
-from ..workflows.serialization.arguments import decode_result
 from .faults import MAY_ROLL_BACK, Fault, faults_at, stops_during_rollback
 from .io_loop import WaitsForever
 from .runner import AnyWorkflow, Outcome, Runner, RunResult, asynchronous, set_up
@@ -111,7 +110,7 @@ def run_once(
         error = RolledBack(record.gid, record.reported_text)
         error.may_be_committed = record.may_be_committed
         raise error
-    return decode_result(record.text, result_type(setup.workflow.function))
+    return from_stored(record.text, result_type(setup.workflow.function))
 
 
 def everywhere(
@@ -256,7 +255,7 @@ def _deploys(runner: Runner) -> Iterator[Sequence[Fault]]:
 def _check_result(outcome: Outcome, function: Callable[..., Any]) -> None:
     """Raise AssertionError unless the callers of the new code can read a workflow's result."""
     try:
-        decode_result(json.dumps(outcome.result), result_type(function))
+        from_stored(json.dumps(outcome.result), result_type(function))
     except InvalidValue as error:
         raise AssertionError(
             "After this deploy, `run` and `result` would fail for a workflow that the old code has finished."

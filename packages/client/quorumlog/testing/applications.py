@@ -16,7 +16,7 @@ from contextvars import copy_context
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 from urllib.parse import unquote, urlsplit
 
 from .._protocol.answers import BARRIER_HEADERS
@@ -188,18 +188,18 @@ def hosting(loop: IoLoop) -> Iterator[None]:
         return patch(target, wait)
 
     with ExitStack() as patches:
-        patches.enter_context(patch.object(Workflows, "open", _nothing))
+        patches.enter_context(patch.object(Workflows, "open", AsyncMock(return_value=None)))
         for kind in Relay, Consumer:
             patches.enter_context(patch.object(kind, "run", _until_stopped))
         if "anyio" in sys.modules:
-            patches.enter_context(patch("anyio.to_thread.run_sync", in_turn))
+            patches.enter_context(patch("anyio.to_thread.run_sync", run_blocking))
             patches.enter_context(on_the_loop("anyio.from_thread.run", lambda call, *args, **_: call(*args)))
         if "asgiref.sync" in sys.modules:
             patches.enter_context(on_the_loop("asgiref.sync.AsyncToSync.__call__", _wrapped_call))
         yield
 
 
-async def in_turn(function: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
+async def run_blocking(function: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
     """Call a blocking function while the event loop has stopped."""
     call = partial(copy_context().run, function, *arguments)
     return await asyncio.get_running_loop().run_in_executor(None, call)
@@ -207,10 +207,6 @@ async def in_turn(function: Callable[..., Any], *arguments: Any, **_: Any) -> An
 
 async def _wrapped_call(wrapper: Any, /, *arguments: Any, **options: Any) -> Any:
     return await wrapper.awaitable(*arguments, **options)
-
-
-async def _nothing(*_: Any, **__: Any) -> None:
-    pass
 
 
 async def _until_stopped(relay: Relay, stopped: asyncio.Event) -> None:

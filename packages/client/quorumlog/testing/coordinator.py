@@ -63,7 +63,7 @@ class Record:
 
     @property
     def reported_text(self) -> str:
-        """`text` as callers and parents get it."""
+        """The result or the reason, as callers and parents get it."""
         effects = self.effects if self.status is Status.FAILED else None
         return with_warning(self.text, effects, is_stopped=self.is_stopped)
 
@@ -104,8 +104,10 @@ class Coordinator:
         on_start: Callable[[str], None] = lambda gid: None,
         rounds: float = inf,
     ) -> None:
-        """`on_start` gets the id of each new workflow. One that has continued as new `rounds` times is not
-        resumed, unless it is cancelled."""
+        """Create an empty coordinator. `on_start` gets the id of each new workflow.
+
+        A workflow that has continued as new `rounds` times is not resumed, unless it is cancelled.
+        """
         self.records: dict[str, Record] = {}
         self._unix_ms = unix_ms
         self._on_start = on_start
@@ -421,7 +423,7 @@ def _result(record: Record) -> Answer:
 
 
 def _is_halted(record: Record) -> bool:
-    """A service has one worker at a time here, so a workflow that one has given up has halted on all."""
+    """Return whether a workflow has halted. A service has only one worker at a time here."""
     return not record.run.process and (record.run.is_stopped or bool(record.run.tried))
 
 

@@ -1,19 +1,28 @@
-"""The `Environment` of a simulated worker. Blocking code takes turns with the event loop, for determinism."""
+"""The `Environment` of a simulated worker. Blocking code takes turns with the event loop, for determinism.
+
+Fake clocks and random numbers expose nondeterminism. A workflow must be deterministic, so it may read the
+time and draw random numbers only inside steps. During a test, its module sees these fakes, whose values
+change after each crash. A workflow that branches on them then diverges on replay, and the test fails.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import datetime
 import inspect
+import random
 import time
-from collections.abc import Callable, Coroutine
+import uuid
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from threading import RLock, get_ident
+from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 from .._protocol.signing import configured_keys
@@ -36,11 +45,11 @@ BEGAN_UNIX_S: Final = 1_700_000_000.0
 _AWAITED: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("awaited")
 """What the current blocking step has waited for. Cancelling the step cancels these."""
 
+in_step: ContextVar[bool] = ContextVar("in_step", default=False)
+
 
 @dataclass
 class TimedAttempt:
-    """An attempt of a step that has a timeout."""
-
     timeout_s: float
     hang_s: float
     """How long it hangs before its function is called."""
@@ -61,9 +70,7 @@ class _Request(NamedTuple):
     ended: Future[asyncio.Task[Any]]
 
 
-class SimulatedWorld:
-    """Implements `Environment`."""
-
+class SimulatedEnvironment:
     post: Callable[..., Coroutine[Any, Any, Reply]]
 
     def __init__(self, loop: IoLoop) -> None:
@@ -109,7 +116,7 @@ class SimulatedWorld:
         return function()
 
     def sleep(self, seconds: float) -> None:
-        """Replaces `time.sleep`. The event loop goes on if `start` sleeps, or a step beyond its timeout.
+        """Sleep in place of `time.sleep`. The loop goes on if `start` sleeps, or a step beyond its timeout.
 
         Like a thread, the step cannot be cancelled, and ends with its process.
         """
@@ -148,7 +155,7 @@ class SimulatedWorld:
                 _AWAITED.get([]).append(task)
                 with suppress(asyncio.CancelledError):
                     self._loop.run(asyncio.wait([task]))
-        elif caller.execution.is_over:  # nobody listens to this thread any more
+        elif caller.execution.is_terminated:  # nobody listens to this thread any more
             coroutine.close()
             raise CancelledError
         else:
@@ -165,14 +172,129 @@ class SimulatedWorld:
         return outcome
 
     def of(self, flows: Workflows, network: Network) -> Self:
-        """Return the world of one worker, whose calls have its signature."""
-        world, nodes = copy(self), Nodes(LoopIo(), ["http://simulated"], "", 1.0, None)
+        """Return the environment of one worker, which signs its calls."""
+        environment, nodes = copy(self), Nodes(LoopIo(), ["http://simulated"], "", 1.0, None)
         nodes._participants = network  # type: ignore[assignment]
-        world.post = RealEnvironment(nodes, configured_keys(flows._secrets)).post
-        return world
+        environment.post = RealEnvironment(nodes, configured_keys(flows._secrets)).post
+        return environment
 
     def stop_steps(self) -> None:
         pass
 
     async def close(self) -> None:
         pass
+
+
+class BiasedRandom(random.Random):
+    """The random numbers of one simulated worker.
+
+    Its first draw outside a step is nearly 0, and after a crash nearly 1, so a branch on it flips on replay.
+    """
+
+    def __init__(self, start: int) -> None:
+        super().__init__(start)
+        self._first = 0.999 if start % 2 else 0.001
+
+    def random(self) -> float:
+        drawn = super().random()
+        if self._first and not in_step.get():
+            drawn, self._first = self._first, 0.0
+        return drawn
+
+    def _randbelow(self, number: int) -> int:  # for `choice` and others
+        return int(self.random() * number)
+
+
+class _FakeType(type):
+    """The metaclass of a fake that is like its base class, also as a constructor and in an annotation."""
+
+    def __instancecheck__(cls, value: object) -> bool:
+        return isinstance(value, cls.__mro__[1])
+
+    def __call__(cls, *arguments: Any, **options: Any) -> Any:
+        return cls.__mro__[1](*arguments, **options)
+
+    def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
+        return handler.generate_schema(cls.__mro__[1])
+
+
+class Clocks:
+    """Provides the fakes, and records which are read outside steps. `unix_s` returns the virtual time."""
+
+    def __init__(self, unix_s: Callable[[], float]) -> None:
+        self._unix_s = unix_s
+        self.random_source = BiasedRandom(0)
+        """Replaced after each crash."""
+        self.read: dict[str, None] = {}
+
+    def _now(self, name: str, zone: datetime.tzinfo | None = None) -> datetime.datetime:
+        self._record_read(name)
+        return datetime.datetime.fromtimestamp(self._unix_s(), zone)
+
+    def _record_read(self, name: str) -> None:
+        if not in_step.get():
+            self.read.setdefault(name)
+
+    def _draw(self, name: str, *arguments: Any, **options: Any) -> Any:
+        return getattr(self.random_source, name)(*arguments, **options)
+
+    def _substitutes(self) -> dict[int, Any]:
+        """Return the fake for each module, class or function, keyed by the `id` of the original."""
+
+        def recorded(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+            def read(*arguments: Any, **options: Any) -> Any:
+                self._record_read(name)
+                return function(*arguments, **options)
+
+            return read
+
+        clocks = self
+
+        class Datetime(datetime.datetime, metaclass=_FakeType):
+            @classmethod
+            def now(cls, tz: datetime.tzinfo | None = None) -> Any:
+                return clocks._now("datetime.now()", tz)
+
+            @classmethod
+            def today(cls) -> Any:
+                return clocks._now("datetime.today()")
+
+            @classmethod
+            def utcnow(cls) -> Any:
+                return clocks._now("datetime.utcnow()", datetime.UTC).replace(tzinfo=None)
+
+        class Date(datetime.date, metaclass=_FakeType):
+            @classmethod
+            def today(cls) -> Any:
+                return clocks._now("date.today()").date()
+
+        functions: dict[Any, Any] = {
+            time.time: recorded("time.time()", self._unix_s),
+            time.time_ns: recorded("time.time_ns()", lambda: round(self._unix_s() * 1e9)),
+            uuid.uuid4: recorded(
+                "uuid4()", lambda: uuid.UUID(int=self.random_source.getrandbits(128), version=4)
+            ),
+        }
+        for name in ("random", "randint", "randrange", "choice", "choices", "sample", "shuffle", "uniform"):
+            functions[getattr(random, name)] = recorded(f"random.{name}()", partial(self._draw, name))
+        found = {id(original): substitute for original, substitute in functions.items()}
+        found |= {id(datetime.datetime): Datetime, id(datetime.date): Date}
+        for module in (time, random, uuid, datetime):
+            found[id(module)] = _module(module, found)
+        return found
+
+    @contextmanager
+    def replacing(self, names: dict[str, Any]) -> Iterator[None]:
+        """Replace clocks and random functions among a module's globals, `names`, during the block."""
+        substitutes = self._substitutes()
+        originals = {name: value for name, value in names.items() if id(value) in substitutes}
+        names.update((name, substitutes[id(value)]) for name, value in originals.items())
+        try:
+            yield
+        finally:
+            names.update(originals)
+
+
+def _module(module: ModuleType, substitutes: dict[int, Any]) -> SimpleNamespace:
+    names = vars(module)
+    return SimpleNamespace(**{name: substitutes.get(id(value), value) for name, value in names.items()})

@@ -170,7 +170,7 @@ class IoLoop(asyncio.SelectorEventLoop):
                 _CALL.reset(token)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """A driver may keep this method, and call it after a borrowed loop has got its own class back."""
+        """Return a tracked future. A driver may call this after a borrowed loop has got its class back."""
         return new_future(self, sys._getframe(1).f_globals.get("__name__", ""))
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:

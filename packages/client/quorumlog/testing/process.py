@@ -17,7 +17,7 @@ from ..http import Reply
 from ..workflows import Workflows
 from ..workflows.calls.service_client import ServiceClient
 from ..workflows.execution.attempts import Attempts
-from ..workflows.execution.execution import _IRREVERSIBLE, Execution
+from ..workflows.execution.execution import Execution, Irreversible
 from ..workflows.journal.connection import Answer, Cluster
 from ..workflows.replay.identity import is_call_of_workflow
 from ..workflows.replay.outcomes import Ended
@@ -40,7 +40,6 @@ ROUNDS_MAX: Final = 100
 OVERDUE_S: Final = 2.0
 """By how much a step that is made to hang exceeds its timeout: more than the first backoff, so that it ends
 after its retry."""
-_CANNOT_ROLL_BACK: Final = _IRREVERSIBLE.partition("{")[0]
 _INTERRUPTED: Final = "its worker stopped during the last attempt"
 
 
@@ -49,7 +48,7 @@ class HaltedByFault(Exception):
 
 
 class Process:
-    """Has a worker for each `Workflows` that it uses. It is also their `Transport`."""
+    """A process with a worker for each `Workflows` that it uses. It is also their `Transport`."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
@@ -69,9 +68,9 @@ class Process:
         if flows not in self.workers:
             context = self.simulation.context
             settings = flows._settings._replace(attempts_max=FAILURES_MAX)
-            world = self.simulation.world.of(flows, self.simulation.network)
-            worker = self.workers[flows] = Worker(settings, self, world, context)
-            worker.execution_class = partial(_Observed, self)  # type: ignore[assignment]
+            environment = self.simulation.environment.of(flows, self.simulation.network)
+            worker = self.workers[flows] = Worker(settings, self, environment, context)
+            worker.execution_class = partial(_InstrumentedExecution, self)  # type: ignore[assignment]
             asyncio.create_task(self._open(worker), context=context.copy())  # noqa: RUF006
         return self.workers[flows]
 
@@ -206,7 +205,7 @@ class _Client(ServiceClient):
         return await super().wait(gid)
 
 
-class _Observed(Execution):
+class _InstrumentedExecution(Execution):
     """An execution whose steps meet the injected faults."""
 
     def __init__(self, process: Process, *arguments: Any) -> None:
@@ -221,10 +220,10 @@ class _Observed(Execution):
             self._simulation.fail(HaltedByFault() if self._is_halted_by_fault(str(error)) else error)
             raise Gone from None
 
-    def _is_halted_by_fault(self, why: str) -> bool:
-        """A crash fails a step for good too, if that was in its last attempt."""
-        return _CANNOT_ROLL_BACK in why and (
-            self._simulation.injector.has_failed_a_step or _INTERRUPTED in why
+    def _is_halted_by_fault(self, reason: str) -> bool:
+        """Return whether an injected failure, or a crash in a step's last attempt, has halted it."""
+        return isinstance(self._halted, Irreversible) and (
+            self._simulation.injector.has_failed_a_step or _INTERRUPTED in reason
         )
 
     def _can_fail(self, attempts: Attempts) -> bool:

@@ -39,7 +39,7 @@ from ..outbox.relay.leases import next_state
 from ..outbox.relay.poller import Poller
 from ..outbox.relay.scanner import Receiver
 from ..outbox.results import SUCCESS, AttemptResult, Verdict, failed
-from ..outbox.table import ASKING, FAILURES_MAX, KEEP_S, REVERSING, Message, use_like_a_request
+from ..outbox.table import ASKING, FAILURES_MAX, KEEP_S, REVERSING, Message, use_in_request_scope
 from ..tls import TlsFiles
 from ..workflows.signals import Gone
 from .faults import Event
@@ -195,7 +195,7 @@ class SimulatedRelay:
             await self._use(consumer, partial(consumer.receive, message))
 
     async def post_native(self, path: str, body: str, trace: TraceContext | None) -> Reply:
-        """Replaces `Nodes.post_native`."""
+        """Deliver a request to the in-memory coordinator, in place of `Nodes.post_native`."""
         coordinator, request = self._simulation.coordinator, json.loads(body)
         try:
             if "function" in request:
@@ -223,9 +223,9 @@ def _name_of(message: Message) -> str:
 class Outbox:
     """A table, and what delivers its messages."""
 
-    def __init__(self, given: Source | Relay) -> None:
-        """A database gets a relay with the default settings. Raises TypeError."""
-        relay = given if isinstance(given, Relay) else Relay(given)
+    def __init__(self, service: Source | Relay) -> None:
+        """Wrap a relay, or give a database one with the default settings. Raises TypeError."""
+        relay = service if isinstance(service, Relay) else Relay(service)
         self._relay = relay
         self._receiver = Receiver()
 
@@ -233,7 +233,7 @@ class Outbox:
         return Poller(self._relay._timeout_s, POLL_S, KEEP_S, self._receiver)
 
     async def use(self, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Result:
-        result: Result = await LoopIo().call(partial(use_like_a_request, self._relay._connect, body))
+        result: Result = await LoopIo().call(partial(use_in_request_scope, self._relay._connect, body))
         return result
 
     async def next_messages(self, database: Database) -> list[tuple[str, int]]:
@@ -264,27 +264,24 @@ class Outbox:
 class Subscriber(Outbox):
     """A consumer of a topic or a queue."""
 
-    def __init__(self, source: str, given: Consumer | Callable[..., Any], outbox: Outbox | None) -> None:
-        """A function gets the default settings, and the database of `outbox`. Raises TypeError."""
+    def __init__(self, source: str, service: Consumer | Callable[..., Any], outbox: Outbox | None) -> None:
+        """Wrap a consumer, or make one of a function and the database of `outbox`. Raises TypeError."""
         self._function: Function | None
-        if isinstance(given, Consumer):
-            super().__init__(given)
-            inbox, self._function = given._inbox, given._handler._function if given._handler else None
-        elif outbox is None or not callable(given):
+        if isinstance(service, Consumer):
+            super().__init__(service)
+            inbox, self._function = service._inbox, service._handler._function if service._handler else None
+        elif outbox is None or not callable(service):
             raise TypeError(f"{source} needs an `outbox.Consumer`, or its function and the argument `outbox`")
         else:
             super().__init__(outbox._relay)
-            name = as_name(getattr(given, "__name__", "function").strip("<>").encode(), 40).replace("%", "")
-            inbox, self._function = (
-                Inbox(name, source, "", "", "", FAILURES_MAX, True, _same),
-                Function(given),
-            )
-        self._inbox = inbox._replace(identify=_same)
+            name = as_name(getattr(service, "__name__", "function").strip("<>").encode(), 40).replace("%", "")
+            inbox = Inbox(name, source, "", "", "", FAILURES_MAX, True, lambda record: record)
+            self._function = Function(service)
+        self._inbox = inbox._replace(identify=lambda record: record)
         self._receiver = Receiver(inbox.name, inbox.source, orders_partitions=inbox.orders_partitions)
 
     @property
     def url(self) -> str:
-        """That of its rows."""
         return self._receiver.url
 
     async def receive(self, message: Message, database: Database) -> None:
@@ -319,7 +316,3 @@ async def database_name(database: Database) -> str:
             "SELECT current_database()" if database.is_postgres else "SELECT DATABASE()"
         )
     return str(rows[0][0])
-
-
-def _same(record: Record) -> Record:
-    return record

@@ -13,8 +13,8 @@ from ..databases import Source
 from ..http import NO_ANSWER_IN_TIME, Reply
 from ..outbox import Consumer, Relay
 from ..outbox.destinations import BROKERS, check_url
-from ..values import signature_of
-from .applications import AsgiApplication, Request, answer_with_wsgi, in_turn
+from ..values import parameters_of, signature_of
+from .applications import AsgiApplication, Request, answer_with_wsgi, run_blocking
 from .relay import Outbox, Subscriber
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class Services:
     """The arguments `services` and `outbox`, sorted by their kinds."""
 
     def __init__(self, services: Mapping[str, Any], outbox: Source | Relay | None) -> None:
-        """Raises TypeError and ValueError."""
+        """Classify the services. Raises TypeError and ValueError."""
         self.functions: dict[str, Callable[..., Any]] = {}
         self.consumers: dict[str, list[Subscriber]] = {}
         self._applications: dict[str, Any] = {}
@@ -57,8 +57,8 @@ class Services:
         return self._applications.get(max(filter(target.startswith, self._applications), key=len, default=""))
 
 
-def _as_list(given: Any) -> Sequence[Any]:
-    return () if given is None else given if isinstance(given, list | tuple) else [given]
+def _as_list(service: Any) -> Sequence[Any]:
+    return () if service is None else service if isinstance(service, list | tuple) else [service]
 
 
 def _subscribers(url: str, consumers: Sequence[Any], outbox: Outbox | None) -> list[Subscriber]:
@@ -73,7 +73,7 @@ def _subscribers(url: str, consumers: Sequence[Any], outbox: Outbox | None) -> l
 
 def _is_asgi(service: Callable[..., Any]) -> bool:
     """Return whether it needs three arguments: scope, receive and send."""
-    return _takes(service, 3) and not _takes(service, 2)
+    return parameters_of(service).accepts(3) and not parameters_of(service).accepts(2)
 
 
 def _is_wsgi(service: Callable[..., Any]) -> bool:
@@ -81,16 +81,8 @@ def _is_wsgi(service: Callable[..., Any]) -> bool:
     return "start_response" in signature_of(service).parameters
 
 
-def _takes(function: Callable[..., Any], count: int) -> bool:
-    try:
-        signature_of(function).bind(*[None] * count)
-    except TypeError:
-        return False
-    return True
-
-
 class Network:
-    """Replaces `HttpClient` for workers and relays. An exception of a service reaches its caller."""
+    """The `HttpClient` of simulated workers and relays. An exception of a service reaches its caller."""
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
@@ -118,7 +110,7 @@ class Network:
                 request = Request.of(method, url, params, headers, body.encode())
                 if isinstance(application, AsgiApplication):
                     return await self._ask(application, request, timeout)
-                reply: Reply = await in_turn(answer_with_wsgi, application, request)
+                reply: Reply = await run_blocking(answer_with_wsgi, application, request)
                 return reply
         except TimeoutError:
             if not timeout.expired():

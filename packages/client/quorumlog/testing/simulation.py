@@ -35,9 +35,8 @@ from ..workflows.serialization import refusals
 from ..workflows.signals import Gone
 from ..workflows.worker.worker import GRACE_S
 from . import io_loop
-from .clocks import BiasedRandom, Clocks, in_step
 from .coordinator import Coordinator, Record
-from .environment import IN_START, SimulatedWorld
+from .environment import IN_START, BiasedRandom, Clocks, SimulatedEnvironment, in_step
 from .faults import Fault, Injector
 from .io_loop import IoLoop, WaitsForever
 from .process import Process
@@ -85,10 +84,10 @@ class Simulation:
         self.outboxes_written: set[str] = set()
         self.outboxes_polled: set[str] = set()
         """Both have the names of the databases."""
-        self.world = SimulatedWorld(loop)
+        self.environment = SimulatedEnvironment(loop)
         self.network = Network(self)
-        self.clocks = Clocks(self.world.unix_s)
-        self.coordinator = Coordinator(self.world.unix_ms, self._on_start, setup.rounds or inf)
+        self.clocks = Clocks(self.environment.unix_s)
+        self.coordinator = Coordinator(self.environment.unix_ms, self._on_start, setup.rounds or inf)
         self.injector = Injector(faults, crash=lambda: self._process.kill(), cancel=self._cancel)
         self.context = copy_context()
         self.outside = Process(self)
@@ -144,11 +143,11 @@ class Simulation:
             for owner, name, substitute in (
                 (Workflows, "worker", property(self._worker_of)),
                 (WorkflowClient, "client", property(self._client_of)),
-                (SyncWorkflows, "opened", _opened),
-                (background, "begin", self.world.run_for_thread),
+                (SyncWorkflows, "opened", lambda flows, context=None: flows._flows),
+                (background, "begin", self.environment.run_for_thread),
                 (journal, "TIMER_S_MAX", inf),  # clocks do not drift here
                 (table, "insert", partial(self._add_messages, table.insert)),
-                (time, "sleep", self.world.sleep),
+                (time, "sleep", self.environment.sleep),
                 (self.loop, "on_idle", self._on_idle),
             ):
                 self._patches.enter_context(patch.object(owner, name, substitute))
@@ -168,7 +167,7 @@ class Simulation:
         await self._process.end()
 
     def _worker_of(self, flows: Workflows) -> ServiceClient:
-        """Replaces `Workflows.worker`. A service that the test has not named starts at its first use."""
+        """Return the worker of a service. One that the test has not named starts at its first use."""
         if self.setup.successor and flows._settings.service == self._flows[0]._settings.service:
             flows = self._flows[0]  # the version that is deployed now
         if flows not in self._flows:
@@ -225,11 +224,10 @@ class Simulation:
         return context
 
     async def _start(self) -> None:
-        """Call the test's `start`, if it has one."""
         try:
             if callable(self.setup.start):
                 with self.loop.calling(self._call_of_start):
-                    await self.world.call(self.setup.start)
+                    await self.environment.call(self.setup.start)
         except Exception as error:
             # A fault may have ended the workflow early, or have delayed its start.
             if not (self._has_faults and isinstance(error, Rejected | RolledBack)):
@@ -265,7 +263,7 @@ class Simulation:
         return successor._flows
 
     async def _make_late_calls(self) -> None:
-        """The retry of each has refused. A barrier would have recorded that, had the test not injected it."""
+        """Deliver the delayed calls. Their retries have refused, so a barrier refuses them too."""
         for name, action in self.injector.late.items():
             self.injector.trace.append(f"    {name} arrives only now")
             refusing = patch.object(Barrier, "call_on", side_effect=Refused("refusal injected by the test"))
@@ -299,23 +297,22 @@ class Simulation:
                 in_step.reset(token)
 
     def fail(self, error: Exception) -> None:
-        """End the run with an error."""
         self._error = self._error or error
         self._process.kill()
 
-    def give_up(self, why: str) -> NoReturn:
+    def give_up(self, reason: str) -> NoReturn:
         """End the run, because the workflow cannot finish for a reason other than an injected fault."""
-        error = AssertionError(why)
+        error = AssertionError(reason)
         error.__cause__ = self.injector.failure
         self.fail(error)
         raise Gone
 
-    def note_loss(self, why: str) -> None:
+    def note_loss(self, reason: str) -> None:
         """Record that a message reaches nobody. That ends the run, unless the test allows it."""
         if self.setup.is_strict:
-            self.fail(AssertionError(why))
+            self.fail(AssertionError(reason))
         else:
-            self.losses.add(why)
+            self.losses.add(reason)
 
     def _cancel(self) -> None:
         with suppress(Rejected):  # it has succeeded, or not begun
@@ -365,11 +362,6 @@ class Simulation:
                 )
             if record.attention:
                 yield f"{subject} needs attention: {record.attention}."
-
-
-def _opened(flows: SyncWorkflows, context: Context | None = None) -> Workflows:
-    """Replaces `SyncWorkflows.opened`."""
-    return flows._flows
 
 
 class Renaming(NamedTuple):

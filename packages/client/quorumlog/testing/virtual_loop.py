@@ -59,6 +59,6 @@ def now_ns() -> int:
 
 
 def run_virtually(main: Coroutine[Any, Any, T], now_s: float = 0.0) -> T:
-    """Like `asyncio.run`, on a `VirtualLoop` whose clock starts at `now_s`."""
+    """Run a coroutine on a `VirtualLoop` whose clock starts at `now_s`."""
     with asyncio.Runner(loop_factory=partial(VirtualLoop, now_s)) as runner:
         return runner.run(main)

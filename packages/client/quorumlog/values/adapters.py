@@ -68,7 +68,7 @@ def _build(annotation: Any) -> TypeAdapter[list[Any]] | None:
 
 
 def checker_for(annotation: Any) -> TypeAdapter[list[Any]] | None:
-    """Like `adapter_for`, but for an annotation that needs no conversion. None if it cannot be enforced."""
+    """Return an adapter that only validates, for an annotation that needs no conversion, or None."""
     with suppress(TypeError):  # it cannot be hashed
         return None if annotation is Any or is_converted(annotation) else _build_checker(annotation)
     return None
@@ -85,32 +85,32 @@ def _build_checker(annotation: Any) -> TypeAdapter[list[Any]] | None:
     return None
 
 
-def _for_pydantic(annotation: Any, around: tuple[Any, ...]) -> Any:
-    """Replace the parts of an annotation that pydantic would reject or bypass. `around` contain it."""
+def _for_pydantic(annotation: Any, enclosing: tuple[Any, ...]) -> Any:
+    """Replace the parts of an annotation that pydantic would reject or bypass. `enclosing` contain it."""
     from pydantic import BeforeValidator
 
-    if is_typeddict(annotation) and sys.version_info < (3, 12) and annotation not in around:
+    if is_typeddict(annotation) and sys.version_info < (3, 12) and annotation not in enclosing:
         with suppress(*_UNDEFINED):
-            return _backported(annotation, (*around, annotation))
+            return _backported(annotation, (*enclosing, annotation))
     if isinstance(annotation, type) and overrides(annotation, "model_validate"):
         model: Any = annotation  # a table of SQLModel is validated by nothing else
         return Annotated[model, BeforeValidator(model.model_validate)]
     origin, parts = get_origin(annotation), get_args(annotation)
-    new = tuple(_for_pydantic(part, around) for part in parts)
+    new = tuple(_for_pydantic(part, enclosing) for part in parts)
     if new == parts:
         return annotation
     generic: Any = Union if origin is UnionType else origin
     return generic[new if len(new) > 1 else new[0]]
 
 
-def _backported(typed_dict: Any, around: tuple[Any, ...]) -> Any:
+def _backported(typed_dict: Any, enclosing: tuple[Any, ...]) -> Any:
     """Return a copy of a TypedDict. Before Python 3.12, pydantic accepts only that of typing_extensions."""
     import typing_extensions  # a dependency of pydantic
 
     fields = {}
     for name, hint in get_type_hints(typed_dict, include_extras=True).items():
         is_optional = name in typed_dict.__optional_keys__ and get_origin(hint) not in (Required, NotRequired)
-        fields[name] = _for_pydantic(NotRequired[hint] if is_optional else hint, around)
+        fields[name] = _for_pydantic(NotRequired[hint] if is_optional else hint, enclosing)
     create: Any = typing_extensions.TypedDict
     return create(typed_dict.__name__, fields)
 
@@ -120,9 +120,9 @@ def overrides(kind: type, method: str) -> bool:
     return hasattr(kind, method) and not getattr(kind, method).__module__.startswith("pydantic.")
 
 
-def _is_json(annotation: Any, around: tuple[Any, ...]) -> bool:
-    """Return whether an annotation describes only JSON. `around` has those that contain it."""
-    if annotation in (*_JSON_TYPES, *around) or isinstance(annotation, str | ForwardRef | TypeVar):
+def _is_json(annotation: Any, enclosing: tuple[Any, ...]) -> bool:
+    """Return whether an annotation describes only JSON. `enclosing` has those that contain it."""
+    if annotation in (*_JSON_TYPES, *enclosing) or isinstance(annotation, str | ForwardRef | TypeVar):
         return True
     origin, parts = get_origin(annotation), get_args(annotation)
     if origin is Literal:
@@ -142,7 +142,7 @@ def _is_json(annotation: Any, around: tuple[Any, ...]) -> bool:
             parts = tuple(get_type_hints(annotation).values())
     elif origin not in (*_JSON_CONTAINERS, Union, UnionType):
         return False
-    return all(_is_json(part, (*around, annotation)) for part in parts)
+    return all(_is_json(part, (*enclosing, annotation)) for part in parts)
 
 
 def is_converted(annotation: Any) -> bool:

@@ -57,12 +57,12 @@ def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
 
 
 def to_exact_json(value: Any, what: str) -> str:
-    """Like `to_json`, but a model must survive too. Journals have hashes of this text, so it is fixed."""
+    """Return JSON from which models are restored too. Journals have hashes of it, so it is fixed."""
     return _to_json(value, what, UNKNOWN, _ExactEncoder)
 
 
 def to_text(plain: Any) -> str:
-    """Like `json.dumps`, but raise ValueError for what other programs could not read or store."""
+    """Return `json.dumps(plain)`, but raise ValueError for what other programs could not read or store."""
     text = _STRICT_JSON.encode(plain)
     if "\\ud" in text:  # perhaps a lone surrogate
         json.dumps(plain, ensure_ascii=False).encode()
@@ -103,7 +103,7 @@ def _check_round_trip(value: Any, text: str, annotation: Any) -> None:
     elif difference := next(differences(value, received, by_parts=True), None):
         # A sender may also pass the JSON form of the annotated type, such as a dict for a model.
         if find_difference(value, json.loads(text)):
-            raise _refusal(difference.place, f"{difference.change}. {difference.cure}")
+            raise _refusal(difference.place, f"{difference.change}. {difference.remedy}")
 
 
 def _refusal(path: str, reason: str) -> NotStorable:

@@ -16,7 +16,7 @@ JSON_TYPES: Final = (dict, list, *_SCALARS)
 MISSING: Final[Any] = object()
 """Stands for a field or an item that would not arrive."""
 
-MASKED_CURE: Final = "Leave the secret out, and read it in the step that needs it"
+MASKED_REMEDY: Final = "Leave the secret out, and read it in the step that needs it"
 
 
 class Difference(NamedTuple):
@@ -31,11 +31,11 @@ class Difference(NamedTuple):
     """The path for a message, without the keys of dicts: `.lines[2].price`, or "" for the whole value."""
 
     @property
-    def cure(self) -> str:
+    def remedy(self) -> str:
         """What the sender can do about it."""
         sent, received = type(self.sent), type(self.received)
         if hasattr(sent, "get_secret_value"):
-            return MASKED_CURE
+            return MASKED_REMEDY
         if sent is not received and received not in JSON_TYPES and self.received is not MISSING:
             return f"Convert it to {received.__name__}, or annotate it as {sent.__name__}"
         if (sent is received and parts_of(self.sent) is None) or self.received is MISSING:
@@ -44,7 +44,6 @@ class Difference(NamedTuple):
 
 
 def find_difference(sent: Any, received: Any, *, models_as_dicts: bool = False) -> Difference | None:
-    """Return the first of `differences`, or None."""
     if _is_equal(sent, received):
         return None
     return next(differences(sent, received, models_as_dicts=models_as_dicts), None)

@@ -51,12 +51,12 @@ def place_of(value: Any, path: Path) -> str:
     return place
 
 
-def walk(value: Any, path: Path = (), around: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield a value and all its parts. `around` has the ids of those that contain it, to leave cycles."""
-    if id(value) not in around:
+def walk(value: Any, path: Path = (), enclosing: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield a value and all its parts. `enclosing` has the ids of those that contain it, to leave cycles."""
+    if id(value) not in enclosing:
         yield path, value
         for position, (key, part) in enumerate((parts_of(value) or {}).items()):
-            yield from walk(part, (*path, step_to(key, position)), (*around, id(value)))
+            yield from walk(part, (*path, step_to(key, position)), (*enclosing, id(value)))
 
 
 def replace(value: Any, path: Sequence[str | int], change: Callable[[Any], Any]) -> Any:

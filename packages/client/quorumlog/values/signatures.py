@@ -40,11 +40,19 @@ class Parameters:
         every = signature.parameters.values()
         self.names = tuple(signature.parameters)
         self.positional = tuple(each.name for each in every if each.kind <= each.POSITIONAL_OR_KEYWORD)
-        self.more_positional = next((each.name for each in every if each.kind is each.VAR_POSITIONAL), "")
+        self.var_positional = next((each.name for each in every if each.kind is each.VAR_POSITIONAL), "")
         """The name of `*args`, if there is one."""
-        self.more_named = next((each.name for each in every if each.kind is each.VAR_KEYWORD), "")
+        self.var_keyword = next((each.name for each in every if each.kind is each.VAR_KEYWORD), "")
         self._accepted: tuple[object, ...] | None = None
         """The number of positional arguments and the keywords of the last call that was accepted."""
+
+    def accepts(self, count: int) -> bool:
+        """Return whether the function can be called with `count` positional arguments."""
+        try:
+            self.signature.bind(*range(count))
+        except TypeError:
+            return False
+        return True
 
     def check(self, count: int, keywords: Collection[str] = ()) -> None:
         """Raise TypeError unless the function accepts `count` positional arguments, and these keywords."""

@@ -24,7 +24,7 @@ from uuid import UUID
 from .._protocol.stored_text import join_stored, split_stored
 from .adapters import is_converted
 from .codec import from_json, masks_in, to_json, to_text
-from .equality import JSON_TYPES, MASKED_CURE, MISSING, Difference, differences, find_difference
+from .equality import JSON_TYPES, MASKED_REMEDY, MISSING, Difference, differences, find_difference
 from .errors import InvalidValue, NotStorable
 from .migrations import LostPart, without_lost_parts
 from .parts import Path, is_model, parts_of, place_of, replace, walk
@@ -109,7 +109,8 @@ def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_
     plain = without_lost_parts(value)
     if any(isinstance(part, float) and not math.isfinite(part) for _, part in walk(plain)):
         raise NotStorable  # a model may write it as null
-    text, corrections = to_text(json.loads(json.dumps(plain, default=_own_form))), []
+    dumped = json.dumps(plain, default=lambda model: model.model_dump(mode="json"))
+    text, corrections = to_text(json.loads(dumped)), []
     _check_secrets(value, text)
     try:
         received = from_json(text, annotation)
@@ -132,7 +133,7 @@ def _check_secrets(value: Any, text: str) -> None:
     """Raise _Uncorrectable if a value's JSON has a mask in place of one of its secrets."""
     if any(json.dumps(mask)[1:-1] in text for mask in masks_in(value)):
         path = next(path for path, part in walk(value) if hasattr(type(part), "get_secret_value"))
-        raise _Uncorrectable(place_of(value, path), f"a secret would arrive masked. {MASKED_CURE}")
+        raise _Uncorrectable(place_of(value, path), f"a secret would arrive masked. {MASKED_REMEDY}")
 
 
 def _with_plain_dicts(value: Any) -> Any:
@@ -141,10 +142,6 @@ def _with_plain_dicts(value: Any) -> Any:
         if isinstance(part, RestoredKeys):
             value = replace(value, path, dict)
     return value
-
-
-def _own_form(model: Any) -> Any:
-    return model.model_dump(mode="json")
 
 
 def _correction_for(difference: Difference, is_annotated: bool) -> _Correction | None:
@@ -164,7 +161,7 @@ def _correction_for(difference: Difference, is_annotated: bool) -> _Correction |
         with suppress(InvalidValue):
             if find_difference(sent, _correct("type", name, received)) is None:
                 return _Correction(path, "type", name)
-    raise _Uncorrectable(place, f"{change}. {difference.cure}")
+    raise _Uncorrectable(place, f"{change}. {difference.remedy}")
 
 
 def _correct(kind: str, detail: Any, part: Any) -> Any:

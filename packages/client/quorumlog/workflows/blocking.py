@@ -35,18 +35,13 @@ from typing import (
 
 from ..acks import Ack
 from ..databases import WrongUse
+from ..databases.scopes import close_connections, current_application
 from .introspection.reloaders import until_reloader_runs
 from .options import FOREVER, Retry
 from .run import STEP_IN_STEP, Run
 from .runtime import background
 from .runtime.completion_order import CLOCK
-from .runtime.frameworks import (
-    APPLICATIONS,
-    Applications,
-    close_connections,
-    current_application,
-    like_a_request,
-)
+from .runtime.environment import APPLICATIONS, Applications, request_scope
 from .runtime.workflow_threads import Channel, ThreadMessage, in_thread
 from .serialization.arguments import HasFunction, encode_progress
 from .service import Workflow, Workflows, on_stop_signal
@@ -96,7 +91,6 @@ class SyncRun:
     """
 
     def __init__(self, run: Run, channel: Channel) -> None:
-        """Internal: the worker creates it."""
         self._run = run
         self._channel = channel
         self._thread = current_thread()
@@ -173,31 +167,7 @@ class SyncRun:
         make it idempotent. If it raises anything but `Refused`, or times out, it is retried with exponential
         backoff. By default there is no timeout, and no limit of attempts.
 
-        Args:
-            function: The function to call. One defined with `def` runs in a thread. Its name identifies the
-                step on replay.
-            *arguments: Its arguments, which it must not change. The journal has only hashes of them. If a
-                replay passes others, the workflow halts before they reach `undo` or a new step.
-            undo: The compensation, which gets the same arguments if the workflow is rolled back. If it has a
-                keyword-only parameter `result`, it also gets the step's result, or None if it is unknown
-                whether the step took effect. With a keyword-only `reason` that has no default, it gets why
-                the workflow is rolled back. By default there is no compensation.
-            timeout_s: The timeout of each attempt, in seconds. A thread cannot be stopped, so the workflow
-                goes on without it, and only a rollback waits for it.
-            retry: The retry policy, such as `Retry(attempts=3)`. A compensation is always retried until it
-                succeeds.
-            name: Identifies the step on replay instead of its function, which you can then rename or move.
-
-        Returns:
-            The result after a round trip through JSON, restored by the return annotation of `function`.
-            It may have up to 400,000 bytes.
-
-        Raises:
-            Refused: `function` raised it to say that it did nothing and must not be retried. Unless the
-                workflow catches it, the workflow is rolled back.
-            StepFailed: The last attempt has failed or timed out. The step may have had its effect, so it is
-                compensated too if the workflow is rolled back, as it is unless it catches this.
-            TypeError: `function` or `undo` does not accept these arguments.
+        The arguments, the result and the exceptions are those of `Run.step`.
         """
         return self._wait(
             self._run.step(function, *arguments, undo=undo, timeout_s=timeout_s, retry=retry, name=name)
@@ -272,7 +242,7 @@ def _as_coroutine(
     async def called(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         def compute(channel: Channel) -> Result:
             try:
-                with like_a_request():
+                with request_scope():
                     return function(SyncRun(run, channel), *args, **kwargs)
             finally:
                 close_connections()
@@ -308,7 +278,6 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     """
 
     def __init__(self, flows: SyncWorkflows, workflow: Workflow[Parameters, Result]) -> None:
-        """Internal: `SyncWorkflows.workflow` creates it."""
         self._flows = flows
         self._workflow = workflow
         self.function = workflow.function
@@ -333,17 +302,10 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     @overload
     def submit(self, gid: str, /, *args: object, tags: Sequence[str], **kwargs: object) -> Future[Result]: ...
     def submit(self, gid: str, /, *args: Any, **kwargs: Any) -> Future[Result]:
-        """Like `run`, but return a `concurrent.futures.Future` of the result instead of waiting.
+        """Start a workflow like `run`, but return a `concurrent.futures.Future` instead of waiting.
 
         `.result(timeout=10)` waits for at most ten seconds, and raises what `run` would. The workflow keeps
         running after a timeout.
-
-        Args:
-            gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
-                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
-                work. If two starts of an id both have one, it is compared in place of the arguments.
-                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
         """
         return background.submit(self._starting(gid).run(gid, *args, **kwargs))
 
@@ -356,21 +318,8 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
     def run(self, gid: str, /, *args: Any, **kwargs: Any) -> Result:
         """Start the workflow with this id unless it exists, wait for it, and return its result.
 
-        Args:
-            gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
-                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
-                work. If two starts of an id both have one, it is compared in place of the arguments.
-                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
-
-        Raises:
-            RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
-                means that an operator stopped it without compensation.
-            NeedsAttention: It is blocked, for example by nondeterminism, until the code is corrected or an
-                operator intervenes.
-            Rejected: The id is invalid, or was used with another function or other arguments.
-            Unavailable, OutcomeUnknown: The coordinator did not answer. Retry with the same id.
-            Exception: Whatever the workflow function itself raises, if it runs in this process.
+        Raises `RolledBack` if it is refused or cancelled. `Workflow.run` describes the arguments and the
+        other exceptions.
         """
         return background.call(self._starting(gid).run(gid, *args, **kwargs), awaits_workflow=True)
 
@@ -425,30 +374,7 @@ class SyncWorkflows:
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, ...)`, as for `Workflows`.
-
-        Args:
-            name: The name of the service. All workers with this name share its workflows, and each gets only
-                those whose function it defines.
-            urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
-                environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
-            token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
-                is set.
-            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
-                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
-            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
-                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
-            patience_s: The heartbeat timeout in seconds: how long this worker may be silent before others
-                take its workflows over. Defaults to 5, and must be at least 2.
-            attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
-                attention. Defaults to 6. It is not a retry limit: the step is still retried.
-            signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
-                variable QUORUMLOG_SIGNING_SECRET, if it is set.
-            headers, grace_s, running_max, suspend_after_s, hide_values: As for `Workflows`.
-
-        Raises:
-            ValueError: `patience_s` is less than 2, another number is out of range, or a secret is malformed.
-        """
+        """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, ...)`, as for `Workflows`."""
         self._flows = Workflows(*args, **kwargs)
         """Holds the registered functions, and is never started: each process runs a copy."""
         self._opened: Workflows | None = None
@@ -457,9 +383,9 @@ class SyncWorkflows:
         self._watching: Future[None] | None = None
         self.applications = Applications()
         """Internal: the Flask applications that have used this worker."""
-        background.after_fork(self._forget)
+        background.after_fork(self._reset)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._opened, self._lock, self._closing, self._is_closing = None, Lock(), RLock(), False
         self._watching, self.applications = None, Applications()
 
@@ -486,20 +412,8 @@ class SyncWorkflows:
         function must be deterministic: on replay it must execute the same steps in the same order. Its
         arguments and result are converted by their annotations.
 
-        Args:
-            function: The workflow function. Its name identifies it across workers.
-            at_once: The concurrency limit: how many of these workflows may run at a time, across all workers.
-                Further ones wait in a queue. The default, 0, means no limit.
-            per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
-                means no limit.
-            suspend: Whether these workflows leave their worker during long waits. False keeps them there,
-                each with its thread. The default, None, suspends them unless a replay might behave
-                differently, and True does so even then.
-            hide_values: Overrides the option of `SyncWorkflows` for this function.
-
-        Raises:
-            TypeError: The function is a coroutine function or a generator.
-            ValueError: Another workflow has the same name, or a limit is out of range.
+        The options are those of `Workflows.workflow`. A workflow that is not suspended keeps its thread.
+        Raises TypeError for a coroutine function or a generator.
         """
         decorate = _Decorator(self, self._flows.workflow(**options))
         return decorate if function is None else decorate(function)
@@ -527,13 +441,13 @@ class SyncWorkflows:
         """Internal: return this process's running `Workflows`, after starting it if necessary.
 
         Its workflows get `context`. By default they get an empty one, and not that of the first request.
-        Of a request to Flask they get only the application (`frameworks.py`).
+        Of a request to Flask they get only the application (`Applications`).
         """
         background.check_no_loop()
         self.applications.note()
         with self._lock:
             if self._opened is None:
-                opened, context = self._flows.anew(THREADS_MAX), context or Context()
+                opened, context = self._flows.clone(THREADS_MAX), context or Context()
                 if context.run(current_application) is None:
                     context.run(APPLICATIONS.set, self.applications)
                 background.result(context.run(background.begin, opened.__aenter__()))

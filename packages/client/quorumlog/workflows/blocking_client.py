@@ -1,4 +1,4 @@
-"""`SyncWorkflowClient`: `WorkflowClient` for programs without asyncio."""
+"""The blocking form of `WorkflowClient`, for programs without asyncio."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class SyncWorkflowClient(Transactional):
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     def run(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Like `start`, but also wait for the workflow, and return its result."""
+        """Start a workflow like `start`, wait for it, and return its result."""
         return _call(lambda: self._client.run(workflow, gid, *args, **kwargs), awaits_workflow=True)
 
     @overload

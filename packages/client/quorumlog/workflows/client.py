@@ -1,4 +1,4 @@
-"""`WorkflowClient`, for a process that starts and follows workflows, but runs none."""
+"""A client for processes that start and follow workflows, but run none."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ class WorkflowClient(Transactional):
 
     @property
     def client(self) -> ServiceClient:
-        """Internal: what sends the requests of this event loop. Flask, for one, has a loop for each view."""
+        """Internal: the client for the running event loop. Flask, for one, has a loop for each view."""
         loop = asyncio.get_running_loop()
         if loop not in self._opened:
             for ended in filter(lambda each: each.is_closed(), [*self._opened]):
@@ -320,7 +320,7 @@ class WorkflowClient(Transactional):
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     async def run(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Like `start`, but also wait for the workflow, and return its result. Raises what `result` does."""
+        """Start a workflow like `start`, wait for it, and return its result. Raises what `result` does."""
         call = Call.of(function_of(workflow), gid, args, kwargs)
         return await self.client.run(call, result_type(call.function))
 
@@ -356,18 +356,7 @@ class WorkflowClient(Transactional):
     ) -> Ack:
         """Send a message to a workflow, which receives it with `Run.receive`, now or later.
 
-        Args:
-            gid: The workflow id.
-            name: The name of the message. Any number of messages may have the same.
-            value: Any JSON value, model or dataclass. Defaults to None.
-            message_id: Makes this idempotent: a message whose id is among the workflow's last 10,000 is not
-                delivered again. Without it, each call sends a message. A workflow must give one, unless it
-                sends in a step.
-
-        Raises:
-            Rejected: This service has no such workflow; it has ended or is being rolled back; the id was used
-                for a different message; or the value has over 400,000 bytes.
-            ValueError: The value is not JSON.
+        The arguments and the exceptions are those of `Workflow.send_message`.
         """
         return await self.client.send_message(gid, name, value, message_id)
 

@@ -75,7 +75,7 @@ class StepOptions(NamedTuple):
 
     @classmethod
     def checked(cls, timeout_s: float | None, retry: Retry, name: str) -> StepOptions:
-        """Raises TypeError and ValueError."""
+        """Validate the options. Raises TypeError and ValueError."""
         if timeout_s is not None and not 0 < timeout_s <= SECONDS_MAX:
             raise ValueError("timeout_s must be a positive number of seconds")
         if not isinstance(retry, Retry):

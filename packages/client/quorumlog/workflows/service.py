@@ -1,4 +1,4 @@
-"""`Workflows`, with which a service defines its workflows and becomes a worker, and `Workflow`."""
+"""The asyncio API with which a service defines its workflows, and becomes a worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import signal
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, overload
+from functools import partial
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from .._protocol.limits import LIMIT_MAX
 from .._protocol.signing import Secrets, configured_keys
@@ -55,7 +56,6 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         function: Callable[Concatenate[Run, Parameters], Awaitable[Result]],
         limits: Limits,
     ) -> None:
-        """Internal: `Workflows.workflow` creates it."""
         self._flows = flows
         self._limits = limits
         self.function = function
@@ -112,11 +112,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         To get its result later, call `result`.
 
         Args:
-            gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
-                The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
-                work. If two starts of an id both have one, it is compared in place of the arguments.
-                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
+            gid, *args, **kwargs: As for `run`.
 
         Raises:
             Rejected: The id is invalid, or was used with another function or other arguments.
@@ -216,23 +212,10 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         return await self._flows.worker.cancel(gid, reason)
 
 
-class _Decorator:
-    """Registers a function as a workflow with limits."""
-
-    def __init__(
-        self, flows: Workflows, limits: Limits, *, may_suspend: bool | None, hide_values: bool | None
-    ) -> None:
-        self._flows = flows
-        self._may_suspend = may_suspend
-        self._hide_values = hide_values
-        self._limits = limits
-
+class _Decorator(Protocol):
     def __call__(
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]]
-    ) -> Workflow[Parameters, Result]:
-        return self._flows.add(
-            function, self._limits, may_suspend=self._may_suspend, hide_values=self._hide_values
-        )
+    ) -> Workflow[Parameters, Result]: ...
 
 
 class Workflows:
@@ -275,14 +258,8 @@ class Workflows:
         Args:
             name: The name of the service. All workers with this name share its workflows, and each gets only
                 those whose function it defines.
-            urls: The base URLs of the coordinator's nodes, as a list or separated by commas. Defaults to the
-                environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog cluster start`.
-            token: The bearer token. Defaults to the environment variable QUORUMLOG_COORDINATOR_TOKEN, if it
-                is set.
-            cacert: For https: a PEM file with the CA of the nodes' certificates. Defaults to the system's CAs
-                or those of SSL_CERT_FILE, and the file in the environment variable QUORUMLOG_CACERT.
-            cert, key: PEM files with a client certificate and its private key, if the nodes require one.
-                Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
+            urls, token, cacert, cert, key: How to reach the coordinator, as for `Coordinator`. The default is
+                QUORUMLOG_COORDINATOR in the environment, or else the nodes of `quorumlog cluster start`.
             patience_s: The heartbeat timeout in seconds: how long this worker may be silent before others
                 take its workflows over. Defaults to 5, and must be at least 2.
             attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
@@ -310,11 +287,10 @@ class Workflows:
         if not (grace_s >= 0 and running_max >= 1 and suspend_after_s > 0):
             raise ValueError("running_max and suspend_after_s must be positive, and grace_s not negative")
         self._functions: dict[str, Definition] = {}
+        self._hide_values: dict[str, bool] = {}
         self._settings = Settings(
             name, self._functions, patience_s, attempts_max, urls, grace_s, running_max, suspend_after_s
-        )
-        self._hide_values: dict[str, bool] = {}
-        self._settings = self._settings._replace(hide_values=self._hide_values)
+        )._replace(hide_values=self._hide_values)
         self._set_hidden("", hide_values)
         self._urls, self._token, self._tls = urls, token, TlsFiles(cacert, cert, key)
         configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
@@ -370,7 +346,8 @@ class Workflows:
             raise ValueError(
                 f"at_once and per_minute must be positive and at most {LIMIT_MAX}, or 0 for no limit"
             )
-        decorate = _Decorator(self, Limits(at_once, per_minute), may_suspend=suspend, hide_values=hide_values)
+        limits = Limits(at_once, per_minute)
+        decorate = partial(self.add, limits=limits, may_suspend=suspend, hide_values=hide_values)
         return decorate if function is None else decorate(function)
 
     def add(
@@ -399,7 +376,7 @@ class Workflows:
         if hide_values is not None:
             self._hide_values[function] = hide_values
 
-    def anew(self, threads_max: int) -> Workflows:
+    def clone(self, threads_max: int) -> Workflows:
         """Internal: return a new worker with the same functions, which runs up to `threads_max` at a time."""
         flows = Workflows(
             self._settings.service,

@@ -10,10 +10,11 @@ import pytest
 from psycopg_pool import ConnectionPool
 
 from quorumlog import outbox
+from quorumlog.databases import use
 from quorumlog.databases.drivers import completed
 from quorumlog.databases.outages import is_setup_mistake
 from quorumlog.outbox import admin
-from quorumlog.outbox.admin import survey
+from quorumlog.outbox.admin import read_backlog
 from tests.library.databases.conftest import way
 from tests.library.databases.drivers import ways
 from tests.library.outbox.account import Account
@@ -68,7 +69,7 @@ async def test_stuck_keys_and_unreadable_records(way, monkeypatch):
         store(["consumer://a"], id=f"{partition}@a", check_back=metadata, reason="locked")
         store(["consumer://a"] * count, check_back=metadata)
 
-    status, has_more, unreadable = await completed(survey(source))
+    status, has_more, unreadable = await completed(use(source, read_backlog))
     behind = [("same-key@a", 3), ("other@b", 0), ("f.1@a", 3), ("f.2@a", 1), ("f.10@a", 2)]
     assert ([(each.id, each.behind) for each in status.stuck], has_more, unreadable) == (behind, False, 4)
     assert await completed(admin.drop_unreadable(source, "a")) == 3

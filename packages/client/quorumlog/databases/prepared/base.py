@@ -1,4 +1,4 @@
-"""`Prepared`, the interface to the two-phase commit of a database."""
+"""The interface to the two-phase commit of a database."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Prepared(ABC):
     """An SQL expression that is 0 or "off" if the server accepts writes."""
 
     def __init__(self, database: Database, name: str) -> None:
-        """`database` must be in a transaction that has changed nothing. Raises Unsupported."""
+        """Name the transaction of `database`, which must have changed nothing. Raises Unsupported."""
         size = len(name.encode())
         if size > self.name_bytes_max:
             raise Unsupported(
@@ -87,8 +87,8 @@ class Prepared(ABC):
         """Roll the transaction back before it is prepared."""
 
     @abstractmethod
-    async def find(self) -> str:
-        """Return the id of the prepared transaction as SQL; "" if there is none in this database."""
+    async def find(self) -> str | None:
+        """Return the id of the prepared transaction as SQL; None if there is none in this database."""
 
     @abstractmethod
     async def end(self, op: str, found: str) -> None:

@@ -108,14 +108,14 @@ class OnMysql(Prepared):
         except Exception:  # the server rolls back what a closed connection has not prepared
             await self._database.disconnect()
 
-    async def find(self) -> str:
+    async def find(self) -> str | None:
         [[schema]] = await self._database.select("SELECT DATABASE()")
         # A long name is shortened or only truncated. DTM's clients record none.
         ours = (_shorten(schema), schema.encode()[:_SCHEMA_BYTES_MAX], b"")
         for xid in await _recover(self._database):
             if (xid.name, xid.format) == (self._name.encode(), _OUR_FORMAT) and xid.origin[1] in ours:
                 return xid.sql
-        return ""
+        return None
 
     async def end(self, op: str, found: str) -> None:
         io = LoopIo() if self._database.is_asynchronous else BlockingIo()

@@ -11,8 +11,6 @@ from .base import InDoubt, NotPrepared, Prepared, Unsupported
 
 
 class OnPostgres(Prepared):
-    """A prepared transaction in PostgreSQL."""
-
     name_bytes_max = 199
     _is_read_only = "current_setting('transaction_read_only')"
 
@@ -62,11 +60,11 @@ class OnPostgres(Prepared):
     async def abort(self) -> None:
         await self._database.rollback()
 
-    async def find(self) -> str:
+    async def find(self) -> str | None:
         found = await self._database.select(
             "SELECT 1 FROM pg_prepared_xacts WHERE gid = ? AND database = current_database()", self._name
         )
-        return self._id if found else ""
+        return self._id if found else None
 
     async def end(self, op: str, found: str) -> None:
         async with self._database.outside_transaction():

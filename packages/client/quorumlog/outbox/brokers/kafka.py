@@ -242,7 +242,7 @@ def _resolve(report: asyncio.Future[Any], error: Any, record: Any) -> None:
 
 
 def _headers(message: Message) -> dict[str, str]:
-    """Leave the trace context out if the broker might refuse the record because of it."""
+    """Return the headers of a record, without the trace context if that might make it too large."""
     headers = {KAFKA_ID_HEADER: message.id}
     if trace := message.trace:
         size = kafka_batch_bytes(message.id, message.message_key, message.payload)
@@ -252,10 +252,10 @@ def _headers(message: Message) -> dict[str, str]:
 
 
 def client_settings(
-    given: str | Mapping[str, Any] | None, defaults: Mapping[str, Any], fixed: Mapping[str, Any]
+    settings: str | Mapping[str, Any] | None, defaults: Mapping[str, Any], fixed: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the settings of a client of librdkafka: the service's override the defaults, but not `fixed`."""
-    own = dict(_parse(given))
+    own = dict(_parse(settings))
     own |= own.pop("default.topic.config", None) or {}  # confluent-kafka would apply these last
     if "@" in str(own.get("bootstrap.servers")):  # librdkafka would log it
         raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")

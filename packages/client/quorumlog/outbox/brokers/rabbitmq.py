@@ -98,7 +98,7 @@ class _Connection:
         return self._client
 
     def has_failed(self) -> bool:
-        """aio-pika's own `is_closed` stays false when the other side ends a connection."""
+        """Return whether it is closed. aio-pika's `is_closed` stays false when the broker ends it."""
         return self._opening.done() and self._transport() is None
 
     async def is_blocked(self) -> bool:
@@ -203,14 +203,10 @@ class _Connection:
                     return self._channel_number
         return None
 
-    def _opened(self) -> Any:
-        """Return aio-pika's connection; None if it is still opening, or that has failed."""
-        is_opened = self._opening.done() and not self._opening.cancelled() and not self._opening.exception()
-        return self._opening.result() if is_opened else None
-
     def _transport(self) -> Any:
         """Return the transport of the connection while that is open, and otherwise None."""
-        transport = getattr(self._opened(), "transport", None)
+        is_opened = self._opening.done() and not self._opening.cancelled() and not self._opening.exception()
+        transport = self._client.transport if is_opened else None
         return transport if transport is not None and transport.connection.is_opened else None
 
 
@@ -220,9 +216,9 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
         task.exception()
 
 
-def broker_url(given: str | None) -> str:
+def broker_url(configured: str | None) -> str:
     """Return the broker's URL if it is well-formed. Errors about a malformed one would quote its password."""
-    url = given or os.environ.get(VARIABLE, "")
+    url = configured or os.environ.get(VARIABLE, "")
     if not url:
         raise ValueError(f"no broker is known: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")
     with suppress(ValueError):

@@ -210,8 +210,6 @@ def _as_bytes(value: object) -> bytes:
 
 
 class Delivered(NamedTuple):
-    """A message from the broker."""
-
     tag: int
     properties: Any
     body: bytes

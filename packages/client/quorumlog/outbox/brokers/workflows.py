@@ -61,7 +61,7 @@ class WorkflowRequests(Transport):
     def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
         self._nodes = nodes_at(LoopIo(), urls, token, timeout_s, tls)
         self.known_restore = 0
-        """The id of the restore whose losses are reopened (`relay/resender.py`)."""
+        """The id of the restore whose losses are reopened (`Resender`)."""
         self._has_new_restore = asyncio.Event()
 
     async def close(self) -> None:
@@ -87,7 +87,7 @@ class WorkflowRequests(Transport):
         return SUCCESS
 
     async def last_restore(self) -> Restore:
-        """Raises TransactionError if the coordinator does not answer, and ConnectionError if it refuses."""
+        """Ask for the last restore. Raises TransactionError without an answer, ConnectionError if refused."""
         self._has_new_restore.clear()
         reply = await self._nodes.post_native(holds.RESTORE_PATH, "{}")
         if reply.status != 200:

@@ -29,7 +29,7 @@ from ...databases.outages import causes, is_fault_of_database
 from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
-from ...values import signature_of
+from ...values import parameters_of
 from ...values.adapters import adapter_for
 from ..results import SUCCESS, AttemptResult, Verdict, deferred
 from ..table import ASKING, REASON_CHARACTERS_MAX, Message
@@ -48,7 +48,7 @@ _FIELDS_MAX: Final = 3
 
 
 class Outcome(NamedTuple):
-    """What has become of consecutive messages of a job."""
+    """The results for consecutive messages of a job."""
 
     results: Sequence[AttemptResult] = ()
     """Those of the first messages. Only the last one can be anything but a success."""
@@ -57,10 +57,9 @@ class Outcome(NamedTuple):
 
 
 class Function:
-    """The service's function."""
+    """A consumer's function. Creating this raises TypeError if it has the wrong parameters."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        """Raises TypeError if the function has the wrong parameters."""
         self._function = function
         self._takes_message = _required_arguments(function) == 3
         self._payload_type = _payload_type(function)
@@ -185,11 +184,8 @@ async def _discard(answer: Awaitable[Any]) -> None:
 def _required_arguments(function: Callable[..., Any]) -> int:
     """Return with how many positional arguments the function is called: 2, or 3 if it needs them."""
     for count in (2, 3):
-        try:
-            signature_of(function).bind(*[None] * count)
-        except TypeError:
-            continue
-        return count
+        if parameters_of(function).accepts(count):
+            return count
     raise TypeError("a consumer's function takes (handle, payload), or (handle, payload, message)")
 
 

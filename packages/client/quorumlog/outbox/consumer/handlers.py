@@ -47,7 +47,7 @@ from ...databases.outages import causes
 from ...errors import Refused
 from ..relay.fairness import URL_SHARES
 from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
-from ..table import Message, use_like_a_request
+from ..table import Message, use_in_request_scope
 from .attempts import Function, Outcome, Series, Use, refusal_of
 
 CLAIMED_S: Final = 1.0
@@ -76,7 +76,7 @@ class _Job:
     """How many of the next ones must not share a transaction."""
     results: list[AttemptResult] = field(default_factory=list)
     claimed_at: float = field(default_factory=time.monotonic)
-    is_over: asyncio.Event = field(default_factory=asyncio.Event)
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Handler:
@@ -90,7 +90,7 @@ class Handler:
         concurrency: int,
         shares: bool,
     ) -> None:
-        """Raises TypeError if the function has the wrong parameters."""
+        """Wrap `function`. Raises TypeError if it has the wrong parameters."""
         self._concurrency = concurrency
         self._connect = connect
         self._function = Function(function)
@@ -119,10 +119,10 @@ class Handler:
         per_thread = URL_SHARES // self._concurrency
         return min(ceil(per_thread * (self._duration_s or CLAIMED_S) / CLAIMED_S), per_thread)
 
-    def problem(self) -> str:
-        """Say so if all threads are held by calls that have timed out."""
+    def problem(self) -> str | None:
+        """Return why no call can begin, if all threads are held by calls that have timed out."""
         if len(self._overdue) < self._concurrency:
-            return ""
+            return None
         return f"no thread is free: all calls of the function have exceeded {self._timeout_s:g} s"
 
     async def close(self) -> None:
@@ -136,7 +136,7 @@ class Handler:
     async def deliver(self, first: Message) -> list[AttemptResult]:
         """Attempt a message and some of its successors, up to the first that does not succeed."""
         if first.id in self._overdue:
-            return [self._put_off(first)]
+            return [self._defer(first)]
         if failure := self._late_failures.pop(first.id, None):
             return [failure]
         job = _Job([first, *first.successors], alone=0 if first.is_new else 1)
@@ -145,23 +145,23 @@ class Handler:
         self._waiting.append(job)
         try:
             async with asyncio.timeout(WAIT_S_MAX):
-                await job.is_over.wait()
+                await job.finished.wait()
         except TimeoutError:
             if job not in self._waiting:
-                await job.is_over.wait()
+                await job.finished.wait()
         finally:
-            if not job.is_over.is_set() and job in self._waiting:
+            if not job.finished.is_set() and job in self._waiting:
                 self._waiting.remove(job)
-            job.is_over.set()
-        return job.results or [self._put_off(first)]
+            job.finished.set()
+        return job.results or [self._defer(first)]
 
-    def _put_off(self, message: Message) -> AttemptResult:
+    def _defer(self, message: Message) -> AttemptResult:
         """Return the result for a message that cannot be attempted now."""
         if message.id in self._overdue:
             return deferred("an earlier call of the function has still not returned")
         return deferred(self.problem() or message.reason)  # a backlog alone does not make it stuck
 
-    def _stop_sharing(self, reason: str) -> None:
+    def _stop_sharing(self, reason: str | None) -> None:
         if self._shares and reason:
             self._shares = False
             logger.warning("messages do not share transactions, despite share_transactions: %s", reason)
@@ -233,7 +233,7 @@ class Handler:
     # Each transaction gets a copy of the context variables, so that none sees what another has set.
 
     async def _use(self, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
-        return copy_context().run(use_like_a_request, self._connect, body)
+        return copy_context().run(use_in_request_scope, self._connect, body)
 
     async def _use_in_task(self, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
         return await asyncio.create_task(use(self._connect, body))
@@ -264,8 +264,8 @@ class Handler:
             job.alone = max(job.alone - len(results), alone)
             is_late = time.monotonic() - job.claimed_at >= (CLAIMED_S if job.results else WAIT_S_MAX)
             if is_late or not job.messages or (results and results[-1] != SUCCESS):
-                job.is_over.set()
-            elif not job.is_over.is_set():  # or the relay has stopped
+                job.finished.set()
+            elif not job.finished.is_set():  # or the relay has stopped
                 self._waiting.append(job)
 
 
@@ -273,11 +273,11 @@ class Batch:
     """One transaction. `run` may be in another thread than `outcomes`."""
 
     def __init__(self, function: Function, parts: Sequence[Sequence[Message]], timeout_s: float) -> None:
-        """Each part has consecutive messages of one job."""
+        """Create a batch, each of whose `parts` has consecutive messages of one job."""
         self.current = parts[0][0]
         """The message that was begun last."""
         self.began_at = time.monotonic()
-        self.why_not_shareable = ""
+        self.why_not_shareable: str | None = None
         """What it has found out about the function, if that must not share transactions."""
         self._function = function
         self._parts = parts

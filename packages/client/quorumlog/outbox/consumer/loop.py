@@ -1,7 +1,7 @@
 """The consumer, which moves messages from a broker into the outbox table, and runs a relay for them.
 
-On request, a `Forgetter` deletes the consumer's old rows from the barrier's table. Each message leaves two:
-one from when it was stored, and one from when it was processed or given up. Both stay for as long as the
+On request, a `BarrierCleaner` deletes the consumer's old rows from the barrier's table. Each message leaves
+two: one from when it was stored, and one from when it was processed or given up. Both stay for as long as the
 message is pending or can be reopened, since its next attempt relies on them. The rows of other consumers and
 of participants are never touched.
 """
@@ -183,10 +183,10 @@ class Consumer(Relay):
         """One id for each key of which messages were stored since the last poll. A scan finds any others."""
         self._is_in_run = False
         """Whether the messages of a partition are being attempted, as of the last poll."""
-        self._store_error = ""
-        """Why the database has not stored the last records; "" if it has."""
+        self._store_error: str | None = None
+        """Why the database has failed to store the last records, if it has."""
         self._last_warning = ""
-        self._forgetter = None if forget_after_s is None else Forgetter(name, forget_after_s)
+        self._cleaner = None if forget_after_s is None else BarrierCleaner(name, forget_after_s)
 
     def problem(self) -> str:
         """Return what keeps it from working now, or "", as `Relay.problem` does."""
@@ -204,8 +204,8 @@ class Consumer(Relay):
         thread, self._has_stored = DaemonThread("inbox database"), asyncio.Event()
         receiving = asyncio.create_task(self._receive(thread))
         stopping = asyncio.create_task(stopped.wait())
-        if self._forgetter:
-            forgetting = asyncio.create_task(self._forgetter.run(self._connect, thread))
+        if self._cleaner:
+            forgetting = asyncio.create_task(self._cleaner.run(self._connect, thread))
             stopping.add_done_callback(lambda _: forgetting.cancel())
         stopping.add_done_callback(lambda _: receiving.cancel())
         try:
@@ -221,7 +221,7 @@ class Consumer(Relay):
     # --- delivering -----------------------------------------------------------------------------------------
 
     async def _resend_after_restores(self, delivery: Delivery, thread: DaemonThread) -> None:
-        """That is left to the relays."""
+        """Do nothing: only relays resend messages."""
 
     async def _poll(self, poller: Poller, thread: DaemonThread, *, claims: bool) -> list[Message]:
         new_ids = list(self._new_ids)
@@ -340,7 +340,7 @@ class Consumer(Relay):
         while True:
             try:
                 result = await use_database(self._connect, partial(transact, body=body), thread)
-                self._store_error = ""
+                self._store_error = None
                 return result
             except Exception as error:
                 self._store_error = first_line(error)
@@ -359,7 +359,7 @@ def _is_final_refusal(message: Message, result: AttemptResult) -> bool:
     return message.state == WAITING and message.is_reversible and result.verdict is Verdict.REFUSED
 
 
-class Forgetter:
+class BarrierCleaner:
     """Walks through the barrier's table again and again, in small steps."""
 
     def __init__(self, consumer: str, after_s: float) -> None:
@@ -404,14 +404,14 @@ class Forgetter:
         has_deleted, self._cursor = await transact(database, clean)
         return has_deleted
 
-    def _message_id(self, call: Call) -> str:
-        """Return the id in the outbox table of the message that a row belongs to; "" if it is not ours."""
+    def _message_id(self, call: Call) -> str | None:
+        """Return the id in the outbox table of the message that a row belongs to; None if it is not ours."""
         branch = call.branch_id, call.op
         if consumer_of(call.gid) == self._consumer and branch in (PLAIN_BRANCH, REVERSIBLE_BRANCH):
             return call.gid
         if branch == (self._consumer, "action"):
             return with_consumer(unquote_to_bytes(call.gid), self._consumer)
-        return ""
+        return None
 
 
 async def _unfinished(database: Database, message_ids: set[str]) -> set[str]:

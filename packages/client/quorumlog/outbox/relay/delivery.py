@@ -153,12 +153,12 @@ class Calls(Transport):
         if result is Verdict.SUCCEEDED:
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
-        said = UNCLEAR_ADVICE if found == UNCLEAR else message_of(reply)
+        answer = UNCLEAR_ADVICE if found == UNCLEAR else message_of(reply)
         is_outage = not reply.was_sent
-        if reply.status == 503 and said.startswith(DATABASE_FAILURE):
+        if reply.status == 503 and answer.startswith(DATABASE_FAILURE):
             # During the work, only a second attempt tells an outage from an error of this message.
-            result, is_outage = Verdict.DEFERRED, message.is_new or said.startswith(DATABASE_OUTAGE)
-        text = redact(said, secrets_of(self._credentials.headers_for(url), [url]))
+            result, is_outage = Verdict.DEFERRED, message.is_new or answer.startswith(DATABASE_OUTAGE)
+        text = redact(answer, secrets_of(self._credentials.headers_for(url), [url]))
         reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING
         return AttemptResult(result, reason, reply.was_sent, refusal=text, is_outage=is_outage)
 

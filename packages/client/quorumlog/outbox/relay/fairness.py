@@ -72,7 +72,7 @@ class FairQueue:
     """Candidates, from `put` until `release`. Between `take` and `release`, each holds its cost."""
 
     def __init__(self, least_cost: Callable[[str], int] = lambda url: 1) -> None:
-        """`least_cost` may raise the cost of a candidate when it is taken, by its URL."""
+        """Create a queue. `least_cost` may raise the cost of a candidate when it is taken, by its URL."""
         self._least_cost = least_cost
         self._root = _Branch()
         self._routes: dict[int, Route] = {}
@@ -91,7 +91,7 @@ class FairQueue:
         parent = self._root
         for depth, name in enumerate(route, 1):
             branch = parent.children.get(name)
-            if _room(depth, branch.waiting if branch else 0, parent.waiting, WAITING_PER_DELIVERY) <= 0:
+            if _capacity(depth, branch.waiting if branch else 0, parent.waiting, WAITING_PER_DELIVERY) <= 0:
                 full, depth = (branch, depth) if branch and branch.waiting else (parent, depth - 1)
                 full.has_overflowed = True
                 self.starved.discard(route[:depth])
@@ -116,10 +116,12 @@ class FairQueue:
         self._held |= {each.number: each.cost for each in taken}
         return taken
 
-    def room(self, number: int) -> int:
+    def capacity(self, number: int) -> int:
         """Return how many more shares the destination of a candidate that was taken may hold."""
         levels = enumerate(pairwise(self._branches(number)), 1)
-        return min(_room(depth, branch.running, parent.running, SLOT) for depth, (parent, branch) in levels)
+        return min(
+            _capacity(depth, branch.running, parent.running, SLOT) for depth, (parent, branch) in levels
+        )
 
     def charge(self, number: int, cost: int) -> None:
         """Let a candidate that was taken hold more shares, for its successors."""
@@ -159,10 +161,10 @@ class FairQueue:
 
     def _take_from_child(self, parent: _Branch, route: Route) -> Candidate | None:
         depth = len(route) + 1
-        if _room(depth, 0, parent.running, SLOT) <= 0:
+        if _capacity(depth, 0, parent.running, SLOT) <= 0:
             return None
         for name, branch in parent.children.items():
-            may_run = branch.waiting and _room(depth, branch.running, parent.running, SLOT) > 0
+            may_run = branch.waiting and _capacity(depth, branch.running, parent.running, SLOT) > 0
             if may_run and (found := self._take(branch, (*route, name))):
                 parent.children.move_to_end(name)
                 return found
@@ -181,5 +183,5 @@ class FairQueue:
         return host, endpoint, candidate.url
 
 
-def _room(depth: int, held: int, held_by_parent: int, scale: int) -> int:
+def _capacity(depth: int, held: int, held_by_parent: int, scale: int) -> int:
     return min(DELIVERIES_MAX[depth] * scale, DELIVERIES_MAX[depth - 1] * scale - held_by_parent) - held

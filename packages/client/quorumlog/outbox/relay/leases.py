@@ -44,9 +44,7 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
         return []
     lease, until = secrets.token_hex(8), now_ms() + int(lease_s * 1000)
     if interrupted := [each for each in candidates if each.is_interrupted]:
-        await _update_candidates(
-            database, interrupted, reason=INTERRUPTED
-        )  # in case this attempt ends so too
+        await _update_candidates(database, interrupted, reason=INTERRUPTED)  # it may happen again
     await _update_candidates(database, candidates, lease=lease, due_unix_ms=until)
     rows = await database.select(
         f"SELECT {MESSAGE_COLUMNS} FROM quorumlog_outbox"  # noqa: S608 - names and numbers

@@ -254,8 +254,6 @@ async def _save(database: Database, partition: str, stored: str, position: _Posi
 
 
 class Row(NamedTuple):
-    """A pending row."""
-
     number: int
     id: str
     due_unix_ms: int
@@ -283,7 +281,7 @@ class PartitionRows:
     """The pending rows of one partition, in one transaction."""
 
     def __init__(self, database: Database, url: str, partition: str, last_known: int) -> None:
-        """`last_known` is the number of a row that may be pending. No search needs to go further."""
+        """Create a reader. No search needs to go beyond the row `last_known`, which may be pending."""
         self._database = database
         self._url = url
         self._partition = partition

@@ -136,7 +136,7 @@ class Poller:
         extended: dict[int, Message] = {}
         for (url, cost), firsts in groups.items():
             shares = sum(each * len(group) for (other, each), group in groups.items() if other == url)
-            count = self._queue.room(firsts[0].number) // 2 // shares
+            count = self._queue.capacity(firsts[0].number) // 2 // shares
             if count >= SUCCESSORS_MIN:
                 found = await leases.with_successors(database, firsts, count, cost * SHARE_BYTES)
                 extended |= {message.number: message for message in found}
@@ -188,7 +188,7 @@ class Poller:
             claim = partial(leases.claim, candidates=[candidate], lease_s=self._lease_s)
             return await _transact(database, claim)
         except Exception as error:
-            await self._set_aside(database, candidate, error)
+            await self._postpone_failed(database, candidate, error)
             return []
 
     async def _claim_run_alone(self, database: Database, partition: str) -> Run:
@@ -198,13 +198,13 @@ class Poller:
             )
         except Exception as error:
             if self._partitions.chosen:
-                await self._set_aside(database, self._partitions.chosen, error)
+                await self._postpone_failed(database, self._partitions.chosen, error)
             else:
                 text = "the relay cannot claim a partition, and will retry: %s"
                 self._log.warn(kind := type(error).__name__, text, kind)
             return Run()
 
-    async def _set_aside(self, database: Database, candidate: Candidate, error: Exception) -> None:
+    async def _postpone_failed(self, database: Database, candidate: Candidate, error: Exception) -> None:
         _log_row(candidate.number, "cannot read or claim it", error)
         reason = f"the relay cannot read or claim this row: {type(error).__name__}"
         with suppress(Exception):  # such as for a locked row. Like any lost claim, it is ignored for a while

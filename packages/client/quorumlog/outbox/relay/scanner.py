@@ -101,7 +101,7 @@ class Scanner:
     def __init__(
         self, queue: FairQueue, poll_s: float, receiver: Receiver, offer: Callable[[str, int], None]
     ) -> None:
-        """`offer` gets the partition and the number of each message that must wait for its turn there."""
+        """Create a scanner. `offer` gets the partition and number of each message that must wait its turn."""
         self._queue = queue
         self._offer_in_partition = offer
         self._receiver = receiver
@@ -145,7 +145,7 @@ class Scanner:
         """Read the next page of the sweep, and the newest rows, if it is time for them."""
         began = time.monotonic()
         for route in self._queue.starved - self._urgent.keys():
-            self._hurry(route)
+            self._expedite(route)
         if self._urgent or began >= self._sweep_at:
             await self._sweep(database)
             now = time.monotonic()
@@ -165,7 +165,7 @@ class Scanner:
         )
         self._offer(await self._read_unless_queued(database, [number for (number,) in found if number]))
 
-    def _hurry(self, route: Route | None) -> None:
+    def _expedite(self, route: Route | None) -> None:
         """Sweep without pauses until every row has been read once more."""
         self._urgent[route] = self._round if self._cursor is None else self._round + 1
 
@@ -199,7 +199,7 @@ class Scanner:
         with_keys = [row.number for row in _first_of_each_key(rows) if row.has_key]
         await self.find_oldest(database, "number", with_keys)
         if len(rows) > PAGE_ROWS // 2 and None not in self._urgent:  # a burst: there may be more
-            self._hurry(None)
+            self._expedite(None)
         self._newest = set(newest)
 
     async def _read_unless_queued(self, database: Database, numbers: Iterable[int]) -> list[_Row]:
@@ -228,7 +228,7 @@ class Scanner:
 
 
 def _candidate(row: _Row, url: str) -> Candidate:
-    """A retry takes a whole slot, since it goes without successors, and may be a call."""
+    """Return the candidate for a row. A retry takes a whole slot: it goes alone, and may be a call."""
     is_interrupted = bool(row.interruptions)
     is_retry = row.is_retry or is_interrupted
     if row.is_suspect:

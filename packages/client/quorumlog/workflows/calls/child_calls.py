@@ -63,7 +63,7 @@ class Client(Protocol):
     def is_in(self, cluster: Cluster) -> bool: ...
     async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer: ...
     async def ask(self, gid: str, command: Mapping[str, str]) -> Answer: ...
-    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer: ...
+    async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer: ...
     async def wait(self, gid: str) -> Ended | None: ...
 
 
@@ -132,7 +132,7 @@ class ChildCall:
                 fields["message_id"] = f"{content[:24]}-{caller.count_in_attempt(content)}"
                 if caller.has_sent_before:
                     _warn_of_resending(caller)
-            await self._ask(self._client.tell(self._gid, route, fields))
+            await self._ask(self._client.send_request(self._gid, route, fields))
 
         entry, name = self._entry("send"), body.get("name") or body["event"]
         if isinstance(self._caller, Branch):
@@ -141,7 +141,7 @@ class ChildCall:
         await self._perform(entry, request, detail)
 
     async def cancel(self, reason: str) -> None:
-        """A compensation that cancels what its workflow has started is done only once that has ended.
+        """Cancel the workflow. A compensation that cancels what its workflow has started waits for its end.
 
         If its step has not succeeded, the other workflow may not exist. There is nothing to cancel then, but
         the start may still be on its way, also from an earlier worker. So the coordinator reserves the id.
@@ -155,7 +155,7 @@ class ChildCall:
             if may_be_missing and is_started and self._execution.replay.rollback:  # a rerun needs the id
                 body |= {"prevent_start": True, "parent": self._execution.gid}
             try:
-                await self._ask(self._client.tell(self._gid, "cancel", body))
+                await self._ask(self._client.send_request(self._gid, "cancel", body))
             except WorkflowNotFound:
                 if may_be_missing:
                     return
@@ -173,16 +173,16 @@ class ChildCall:
         return Entry("call", type=verb, name=self._gid)
 
     def _entry_of_start(self, verb: Verb, call: Call) -> Entry:
-        """A fingerprint stands for the arguments, as it does in any retry of a start."""
+        """Return the entry for a start. As in any retry, a fingerprint stands for the arguments."""
         if not isinstance(self._caller, Branch):
             return self._entry(verb)
         entry = self._entry(verb)._replace(data=describe_start(call.gid, call.name, call.arguments))
         return self._with_data(entry, call.fingerprint_hash or data_of_start(call.function, call.arguments))
 
     def _with_data(self, entry: Entry, data: object) -> Entry:
-        execution, given = self._execution, [Input("data", "data", data)]
+        execution, named = self._execution, [Input("data", "data", data)]
         digest = digest_of_post(execution.gid, "", None)
-        self._inputs = Inputs(execution.comparison.journal_values, execution.function, digest, given)
+        self._inputs = Inputs(execution.comparison.journal_values, execution.function, digest, named)
         return entry._replace(sibling=self._inputs.fingerprint.encode())
 
     def _compare(self, entry: Entry) -> None:
@@ -210,7 +210,7 @@ class ChildCall:
         """Make a call, or replay it. Raises Gone."""
         caller, execution, verb = self._caller, self._execution, entry.type
         self._key = key_of(entry, detail)
-        if isinstance(caller, Branch) and execution.is_over and execution.journal.ended is None:
+        if isinstance(caller, Branch) and execution.is_terminated and execution.journal.ended is None:
             raise Gone  # it is unwound, as at a suspension
         self._compare(entry)
         if not isinstance(caller, Branch):
@@ -258,7 +258,7 @@ class ChildCall:
         return ended_of(self._gid, outcome)
 
     async def _with_retries(self, request: Request, caller: Caller) -> Ended | None:
-        """Wait through outages, and halts of the other workflow. A replay of the function would see none."""
+        """Send a request, and retry through outages and halts of the other workflow, which a replay skips."""
         retries = 0
         try:
             while True:
@@ -277,7 +277,7 @@ class ChildCall:
             self._flag("")
 
     def _flag(self, attention: str) -> None:
-        if not self._execution.is_over:
+        if not self._execution.is_terminated:
             self._execution.health.flag(f"child {self._gid}", attention)
 
     # --- what the journal gets ------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ class ChildCall:
             ended = self._execution.journal.ended
             if ended is None or not ended.succeeded:  # a step may outlive a workflow that has succeeded
                 raise
-        await self._stay_behind_rewind(caller)
+        await self._block_if_rewound(caller)
         return nonce
 
     async def _adopt(self, caller: Caller, verb: Verb) -> str:
@@ -307,14 +307,14 @@ class ChildCall:
         if caller.is_undo or not self._is_local:
             await self._record(caller, verb)
             return ""
-        _whole_step(caller)  # its beginning is stored together with the child
+        _begin_awaiting_step(caller)  # its beginning is stored together with the child
         entry = self._place if self._place.name and caller is self._caller else caller.note_child(self._gid)
         await self._children.record(entry._replace(type=verb))
-        await self._stay_behind_rewind(caller)
+        await self._block_if_rewound(caller)
         return self._execution.gid
 
-    async def _stay_behind_rewind(self, caller: Caller) -> None:
-        """Never send a request that was recorded after an operator's rerun was accepted, and so checked."""
+    async def _block_if_rewound(self, caller: Caller) -> None:
+        """Block a request that was recorded after an operator's rerun was accepted, and so is unchecked."""
         if self._gid in self._execution.actions.late_children and not caller.is_undo:
             await caller.wait_for_child(self._execution.until(lambda: False, unless_halted=False))
 
@@ -326,7 +326,7 @@ class ChildCall:
         starter = Starter(verb, f"{execution.claimed.get('generation', 0)}.{reruns}", execution.gid)
         answer = await self._ask(self._client.ask_to_start(call, parent=parent, started_by=str(starter)))
         is_repeated = answer["is"] == "ended" and starter.repeats(answer.get("started_by", ""))
-        if is_repeated and self._gid not in self._children.handed_on:
+        if is_repeated and self._gid not in self._children.inherited:
             execution.fail(Halted(_SKIPPED.format(gid=self._gid)))
         return answer
 
@@ -340,7 +340,7 @@ class ChildCall:
                     raise NeedsAttention(self._gid, answer["trouble"])
                 self._flag("")
                 if self._is_local:
-                    self._children.announce(self._gid, _whole_step(caller))
+                    self._children.announce(self._gid, _begin_awaiting_step(caller))
                 if ended := await caller.wait_for_child(self._ask(self._client.wait(self._gid))):
                     return ended
         return Ended.of(answer)
@@ -350,7 +350,7 @@ class ChildCall:
 
 
 def _warn_of_resending(caller: Attempts) -> None:
-    """A step that is nothing but `send_message` can only repeat its message."""
+    """Warn that a retry sends a message without an id, unless the step is only `send_message`."""
     step, function = caller.operation.entry, caller.operation.function
     if function and (caller.is_undo or not is_call_of_workflow(step)):
         place = identify(function), caller.is_undo
@@ -364,8 +364,8 @@ def _compensates_unfinished_step(caller: Caller) -> bool:
     return outcome is None or outcome.kind != "done"
 
 
-def _whole_step(caller: Caller) -> str:
-    """If a step does nothing but await a workflow: record its beginning, and return its id."""
+def _begin_awaiting_step(caller: Caller) -> str:
+    """Record the beginning of a step that only awaits a workflow, and return its id; "" for any other."""
     if not (isinstance(caller, Attempts) and caller.is_only_a_call):
         return ""
     caller.execution.replay.record_beginning(caller.operation)
@@ -377,7 +377,7 @@ async def _awaited(request: Request, caller: Caller) -> Ended | None:
 
 
 def _in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
-    """A step in a thread may use a client that has another event loop than its workflow."""
+    """Run a coroutine on `loop`. A step in a thread may use a client on another loop than its workflow's."""
     if loop is asyncio.get_running_loop():
         return coroutine
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, loop))

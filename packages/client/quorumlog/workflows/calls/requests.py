@@ -42,23 +42,23 @@ class Call(NamedTuple):
     def of(
         cls, function: str | Callable[..., Any], gid: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Call:
-        """Raises TypeError if the function does not accept the arguments, ValueError for invalid tags, and
-        Rejected for an invalid id.
+        """Validate and encode a start. Raises TypeError if the function does not accept the arguments,
+        ValueError for invalid tags, and Rejected for an invalid id.
 
         The keywords `fingerprint` and `tags` are arguments of the function if that may accept them, as any
         may whose name alone is known. `workflow_tags` is for that case.
         """
         check_gid(gid)
         name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
-        parameters, named, stated = parameters_of(function), dict(kwargs), ""
-        if "fingerprint" not in parameters.names and not parameters.more_named:
+        parameters, named, hashed = parameters_of(function), dict(kwargs), ""
+        if "fingerprint" not in parameters.names and not parameters.var_keyword:
             # With the name in the hash, no caller gets the result of another function.
-            stated = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
+            hashed = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
         tags = [] if "workflow_tags" in parameters.names else _listed(named.pop("workflow_tags", None))
-        if "tags" not in parameters.names and not parameters.more_named:
+        if "tags" not in parameters.names and not parameters.var_keyword:
             tags += _listed(named.pop("tags", None))
         arguments = encode_arguments(function, args, named)
-        return cls(gid, name, function, arguments, fingerprint_hash=stated, tags=_checked_tags(tags))
+        return cls(gid, name, function, arguments, fingerprint_hash=hashed, tags=_checked_tags(tags))
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of a request that say what to start."""
@@ -76,7 +76,7 @@ def _listed(tags: Iterable[str] | None) -> list[str]:
 
 
 def _checked_tags(tags: list[str]) -> tuple[str, ...]:
-    """Raises ValueError. An invalid start would stay in an outbox."""
+    """Validate tags here, since an invalid start would stay in an outbox. Raises ValueError."""
     try:
         return read_tags(Fields({"tags": tags}, "")) if tags else ()
     except BadRequest as error:
@@ -92,8 +92,10 @@ def check_gid(gid: str) -> None:
 
 
 def encode_event(value: Any) -> str:
-    """Return an event as JSON, or raise NotStorable. It may be whatever a message may be. But where it can be
-    read without `returns=`, it has that form, in which a model's fields have their names and no aliases."""
+    """Return an event as JSON, or raise NotStorable.
+
+    If it can be read without `returns=`, the fields of a model have their names, and not their aliases.
+    """
     try:
         return to_json(value, "an event", Any)
     except NotStorable:

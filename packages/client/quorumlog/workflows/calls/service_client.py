@@ -33,12 +33,13 @@ from ...errors import (
 )
 from ...initiator import TIMEOUT_S, urls_of
 from ...tracing import current_trace
+from ...values import from_stored
 from ..execution.state import current_caller
 from ..introspection.tasks import start_task
 from ..journal.connection import AccessDenied, Answer, Cluster, Connection, Transport, rejection
 from ..replay.outcomes import Ended
 from ..runtime.slots import Slots
-from ..serialization.arguments import are_equal_arguments, decode_result
+from ..serialization.arguments import are_equal_arguments
 from ..steps.branches import Branch
 from .child_calls import ChildCall
 from .requests import Call, check_gid, encode_event, message_fields
@@ -62,12 +63,12 @@ Outcome: TypeAlias = Ended | Exception | None
 
 
 class ServiceClient:
-    """Its public methods raise TransactionError."""
+    """Sends the requests about one service's workflows. Its public methods raise TransactionError."""
 
     def __init__(
         self, service: str, transport: Transport, cluster: Cluster, context: Context, slots: float = inf
     ) -> None:
-        """`cluster` identifies the cluster. All tasks run with a copy of `context`."""
+        """Create a client, all of whose tasks run with a copy of `context`."""
         self.connection = Connection(transport, service)
         self._service = service
         self.cluster = cluster
@@ -140,7 +141,7 @@ class ServiceClient:
         return Ended.of(answer)
 
     def _child(self, gid: str) -> ChildCall | None:
-        """Return what makes a call if it comes from a workflow, whose journal records it."""
+        """Return a recorded call if the caller is a workflow, and otherwise None."""
         caller = current_caller()
         if caller is None:
             return None
@@ -222,13 +223,13 @@ class ServiceClient:
         if child := self._child(gid):
             await child.send(route, body, has_id=has_id)
             return Ack()
-        return read_ack((await self.tell(gid, route, body)).get("ack"), gid)
+        return read_ack((await self.send_request(gid, route, body)).get("ack"), gid)
 
     async def cancel(self, gid: str, reason: str) -> Ack:
         if child := self._child(gid):
             await child.cancel(reason)
             return Ack()
-        return read_ack((await self.tell(gid, "cancel", {"data": reason})).get("ack"), gid)
+        return read_ack((await self.send_request(gid, "cancel", {"data": reason})).get("ack"), gid)
 
     async def status(self, gid: str) -> Status:
         answer = await self.ask(gid, {"do": "result"})
@@ -238,9 +239,9 @@ class ServiceClient:
         return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
 
     async def progress(self, gid: str, returns: Any) -> Any:
-        return decode_result((await self.ask(gid, {"do": "progress"}))["data"], returns)
+        return from_stored((await self.ask(gid, {"do": "progress"}))["data"], returns)
 
-    async def tell(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
+    async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
         """Send a request that appends to a workflow's journal."""
         self._check_open()
         answer = await self.connection.request(route, {"gid": gid, **body})
@@ -268,7 +269,7 @@ class ServiceClient:
         return self._track(start_task(coroutine, self._context.copy()))
 
     def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
-        """Have a task cancelled by `close`."""
+        """Register a task for `close` to cancel."""
         if task not in self._tasks:  # an attempt that has timed out may outlive several executions
             self._tasks[task] = None
             task.add_done_callback(self._tasks.pop)
@@ -289,7 +290,11 @@ def _settle(future: asyncio.Future[Any], result: object) -> None:
 
 
 def _result(gid: str, ended: Ended, returns: Any) -> Any:
-    """Raises PolicyUnmet, but not in a workflow: it goes on as the policy allows, and a replay must agree."""
+    """Return the result of a workflow, or raise RolledBack.
+
+    PolicyUnmet is raised only outside workflows. A workflow goes on as the policy allows, and a replay must
+    agree.
+    """
     if not ended.succeeded:
         error = (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
         if ended.may_be_committed is not None:
@@ -297,17 +302,18 @@ def _result(gid: str, ended: Ended, returns: Any) -> Any:
         raise error
     if current_caller() is None:
         read_ack(ended.ack, gid)
-    return decode_result(ended.text, returns)
+    return from_stored(ended.text, returns)
 
 
 class Results:
+    """Waits for the ends of workflows. A worker calls `wake` for those that it runs."""
+
     def __init__(
         self,
         connection: Connection,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         runs_here: Callable[[str], bool],
     ) -> None:
-        """Whoever runs a workflow here calls `wake` when that ends."""
         self._connection = connection
         self._spawn = spawn
         self._runs_here = runs_here

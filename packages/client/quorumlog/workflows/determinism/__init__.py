@@ -2,5 +2,5 @@
 
 `comparison.py` applies them: `inputs.py` takes a step's data apart, `fingerprints.py` hashes it, and
 `divergence.py` decides what a difference means. `mutations.py` notices a step that changes the workflow's
-objects, and `unusable_results.py` stops every replay at such a step.
+objects, and stops every replay at such a step.
 """

@@ -67,7 +67,7 @@ class ChildIds:
     """The calls that the journal had at the claim, and which of them the replay has made."""
 
     def __init__(self, recorded: Sequence[Entry], gid: str) -> None:
-        """`gid` is the id of the calling workflow."""
+        """Index the recorded calls of the workflow `gid`."""
         self._gid = gid
         self._keys: set[str] = set()
         self._made: set[str] = set()
@@ -109,10 +109,10 @@ class ChildIds:
         return Halted(f"{DIFFERS}: {text}")
 
 
-def _recorded_key(entry: Entry) -> str:
-    """Return the key of the call that an entry records; "" if it records none that has an effect."""
+def _recorded_key(entry: Entry) -> str | None:
+    """Return the key of the call that an entry records; None if it records none that has an effect."""
     if entry.kind not in ("call", "child", "request") or entry.type not in _DONE or entry.undo:
-        return ""
+        return None
     if entry.type != "send":
         return key_of(entry, "")
     return entry.id.rpartition("@")[2][:8] if entry.kind == "call" else entry.data.partition(" ")[2]
@@ -123,7 +123,7 @@ def _function(call: Entry) -> str:
 
 
 def _place(call: Entry) -> tuple[str, str, bool]:
-    """The place of a call in a step is that step's id."""
+    """Return the position of a call. For a call in a step, that is the step's id."""
     return call.type, call.place or call.id, call.kind == "call"
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 from ..._protocol.entries import FINGERPRINT_NEEDED, Entry
 from ..._protocol.holds import ACCEPT, DIFFERS
 from ..._protocol.redaction import redact
-from ..migrations.old_steps import OldWorkers
+from ..introspection.snapshots import are_equal
+from ..migrations.digests import OldWorkers
 from ..replay.identity import step_name
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
@@ -30,7 +30,7 @@ class Comparison:
     """Compares one execution with its journal. The checks raise Halted."""
 
     def __init__(self, gid: str, arguments: str, recorded: Sequence[Entry], replay: Replay) -> None:
-        """`arguments` are those of the workflow, as JSON."""
+        """Prepare the checks. `arguments` are those of the workflow, as JSON."""
         self.journal_values = JournalValues(gid, arguments)
         self.divergence = Divergence(recorded) if recorded else None
         self._child_ids = ChildIds(recorded, gid) if recorded else None
@@ -89,23 +89,17 @@ class Comparison:
 
 
 class AmbiguousSteps:
-    """The hidden inputs of the steps that one execution has asked for."""
+    """Finds two different steps that a replay could not tell apart, by the inputs that are hidden."""
 
     def __init__(self) -> None:
         self._hidden: dict[Hashable, Mapping[str, list[Any]]] = {}
         """By what the journal has of a step: what it lacks."""
 
     def add(self, step: Entry, inputs: Inputs, *, is_new: bool) -> None:
-        """Note a step. Raises Halted if it `is_new`, and only what is hidden tells it from another."""
+        """Note a step. Raises Halted if it is new, and differs from another only in hidden inputs."""
         if hidden := inputs.parts.hidden:
             key = step_name(step), step.origin, inputs.fingerprint.data, inputs.fingerprint.locations
             first = self._hidden.setdefault(key, hidden)
             for name in hidden if is_new and first is not hidden else ():
-                if not _are_equal(first.get(name), hidden[name]):
+                if not are_equal(first.get(name), hidden[name]):
                     raise Halted(_ALIKE.format(name=redact(step.name), input=name))
-
-
-def _are_equal(first: object, second: object) -> bool:
-    with suppress(Exception):  # a comparison may raise anything, as that of arrays does
-        return first == second
-    return False

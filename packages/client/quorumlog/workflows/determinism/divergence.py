@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 from ..._protocol.entries import ELSEWHERE, OUTCOME_KINDS, Entry
 from ..._protocol.holds import ACCEPT, DIFFERS
 from ..._protocol.redaction import redact
-from ..migrations.old_steps import OldSteps
-from ..replay.identity import step_name
+from ..migrations.digests import OldSteps
+from ..replay.identity import describe_step, step_name
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..signals import Halted
@@ -181,14 +181,12 @@ class Divergence:
         self._take(step, lender or own, is_borrowed=True)
 
     def _check_unmatched(self, step: Operation, inputs: Inputs, *, will_run: bool) -> None:
-        """Raise Halted if a step has what a lender had, or will run with a tainted value."""
+        """Raise Halted if a step has the data of a lender, or will run with a tainted value."""
         for lender in self._recorded.borrowed_from(step_name(step.entry), inputs):
             raise self._moved(lender)
         self._check_lost(step.entry, inputs)
         if will_run and self._taints:
-            self._check_tainted(
-                [*_path_of(step.entry), *inputs.all_values], f"step {step.id}, {redact(step.entry.name)}"
-            )
+            self._check_tainted([*_path_of(step.entry), *inputs.all_values], describe_step(step.entry))
 
     def check_compensation(self, step: Entry) -> None:
         """Raise Halted if a compensation would not get what its step got, apart from shared state."""
@@ -201,7 +199,7 @@ class Divergence:
                 has_same_scalars = fingerprint.scalars == inputs.fingerprint.scalars != ""
             else:
                 has_same_scalars = self._recorded.old.has_same_scalars(recorded, inputs.digest)
-            others = [each for each in inputs.given if not inputs.is_scalar(each)]
+            others = [each for each in inputs.arguments if not inputs.is_scalar(each)]
             if has_same_scalars and others and inputs.are_shared(others):
                 return
         raise Halted(_OTHER_UNDO.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
@@ -232,7 +230,7 @@ class Divergence:
     def _note_difference(
         self, step: Entry, recorded: Fingerprint, inputs: Inputs, *, is_retried: bool = False
     ) -> None:
-        """`is_retried`: its last attempt gets the new values, or had them, so they are not tainted."""
+        """Taint the values in which a step differs, unless its last attempt gets them (`is_retried`)."""
         difference = Difference.between(recorded, inputs)
         if difference.is_within_journal(inputs):
             raise self._moved(step)
@@ -247,8 +245,8 @@ class Divergence:
     def _check_tainted(self, values: Sequence[Value], target: str) -> None:
         if taint := self._taints.find(values):
             step, had = taint.step, "had" if taint.is_certain else "may have had"
-            name, given = redact(step.name), taint.value.input.name
-            raise Halted(_REACHES.format(id=step.id, name=name, had=had, input=given, target=target))
+            name, argument = redact(step.name), taint.value.input.name
+            raise Halted(_REACHES.format(id=step.id, name=name, had=had, input=argument, target=target))
 
     def _moved(self, step: Entry) -> Halted:
         """Return the error for a recorded step that has changed places, and bar its compensation."""
@@ -261,7 +259,7 @@ def _path_of(step: Entry) -> list[Value]:
 
 
 def _check_patches(recorded: Entry, inputs: Inputs, known: Collection[str]) -> None:
-    """Code from which a patch was removed computes the same data. Code from before it does not."""
+    """Raise Halted if the code predates a recorded patch. Code that has dropped one has the same data."""
     missing = [name for name in recorded.patches.split() if name not in known and name[0] != ELSEWHERE]
     if missing and recorded.arguments and not inputs.digest.matches(recorded.arguments, recorded.fields):
         raise Halted(_LACKS_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0]))
@@ -300,7 +298,7 @@ class RecordedSteps:
         return recorded.id in self._free[self._key(recorded)]
 
     def take(self, recorded: Entry, *, is_borrowed: bool = False) -> None:
-        """`is_borrowed`: the step that takes it has other data, or other locations."""
+        """Assign a recorded step to one of the replay. It `is_borrowed` if their data or locations differ."""
         key = self._key(recorded)
         del self._free[key][recorded.id]
         if is_borrowed:

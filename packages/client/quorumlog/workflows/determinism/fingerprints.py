@@ -62,7 +62,6 @@ class JournalValues:
         self._unread, self._texts = [*self._all], set[str]()
 
     def add(self, data: str) -> None:
-        """Take a result or a message, as JSON."""
         self._all.append(data)
         self._unread.append(data)
 
@@ -79,20 +78,20 @@ class JournalValues:
 
 
 class Inputs:
-    """The inputs of a step as the function asks for it. Compare them before it goes on, and changes them."""
+    """The inputs of a step. Compare them at once, since the function may change them afterwards."""
 
     def __init__(
         self, journal: JournalValues, workflow: Any, digest: Digest, arguments: Sequence[Input]
     ) -> None:
-        """`workflow` is the workflow's function, and `digest` has that of the step."""
+        """Collect the inputs of the step `digest.function`, in the function `workflow`."""
         self.journal, self.digest, self._workflow = journal, digest, workflow
         self._names: dict[int, str] | None = None
         self._restricted: dict[str, Inputs] = {}
         bound = [*bound_inputs(digest.function)] if digest.function is not None else []
         if bound and self._global_name(digest.function):
             bound = [Input("function", "function", digest.function)]  # so only its name counts
-        self.given = [*bound, *arguments]
-        self.parts = Description(self.given, journal, self._global_name)
+        self.arguments = [*bound, *arguments]
+        self.parts = Description(self.arguments, journal, self._global_name)
 
     def like(self, fields: str) -> Inputs:
         """Return these inputs without what a deploy has added since a step had these `fields`."""
@@ -103,20 +102,20 @@ class Inputs:
             other = self._restricted[fields] = copy(self)
             other._restricted, other.parts = (
                 {},
-                Description(self.given, self.journal, self._global_name, known),
+                Description(self.arguments, self.journal, self._global_name, known),
             )
             vars(other).pop("fingerprint", None)
         return self._restricted[fields]
 
     @property
     def all_values(self) -> list[Value]:
-        """Its values, its keys, and the texts among what is hidden."""
+        """The values, the keys, and the hidden strings."""
         hidden = [each for values in self.parts.hidden.values() for each in values if type(each) is str]
         return [*self.parts.values, *self.parts.keys, *map(plain_value, hidden)]
 
-    def is_scalar(self, given: Input) -> bool:
+    def is_scalar(self, argument: Input) -> bool:
         """Return whether an input has no container in its data."""
-        return self.parts.data.get(given.key, "?")[-1] not in "]}>)"
+        return self.parts.data.get(argument.key, "?")[-1] not in "]}>)"
 
     def are_shared(self, inputs: Sequence[Input]) -> bool:
         """Return whether all these are shared state. This is too slow to do for every step."""
@@ -178,7 +177,6 @@ class Inputs:
 
 
 def fingerprint_of(entry: Entry) -> Fingerprint | None:
-    """Return the fingerprint in an entry, if it has one."""
     return _decode(entry.sibling) if entry.sibling.startswith(FINGERPRINT_START) else None
 
 

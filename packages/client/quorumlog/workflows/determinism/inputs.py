@@ -133,8 +133,11 @@ class Description:
         global_name: Callable[[object], str | None],
         known_fields: Container[str] | None = None,
     ) -> None:
-        """`journal` has the values that the journal has. With `known_fields`, an input whose tag is not among
-        them is left out, and so is such a field if it has its default: a deploy has added those."""
+        """Describe `inputs`. `journal` has the values that the journal has.
+
+        With `known_fields`, an input whose tag is not among them is left out, and so is such a field if it
+        has its default: a deploy has added those.
+        """
         self.data: dict[str, str] = {}
         """The text of each input, by its key."""
         self.locations: list[str] = []
@@ -152,19 +155,19 @@ class Description:
         for self._input in inputs:
             self._add(self._input)
 
-    def _add(self, given: Input) -> None:
-        if given.holder is not None and self._global_name(given.holder):
+    def _add(self, argument: Input) -> None:
+        if argument.holder is not None and self._global_name(argument.holder):
             return  # the variable belongs to the program, like a global one
-        if self._known_fields is not None and tag(given.key) not in self._known_fields:
+        if self._known_fields is not None and tag(argument.key) not in self._known_fields:
             return
-        self.fields.add(tag(given.key))
+        self.fields.add(tag(argument.key))
         count = len(self.values)
-        text = self._describe(given.value, given.key, _is_credential(given.name))
-        if given.is_location:
+        text = self._describe(argument.value, argument.key, _is_credential(argument.name))
+        if argument.is_location:
             self.locations.append(text)
             del self.values[count:]
         else:
-            self.data[given.key] = text
+            self.data[argument.key] = text
 
     def _describe(self, value: Any, path: str, is_secret: bool) -> str:
         cls: type = type(value)
@@ -305,11 +308,11 @@ class Description:
             present = [*map(is_not, items, repeat(None))]
             return bytes(present).hex() + self._column([*compress(items, present)], path, is_secret)
         is_uniform = len(kinds) == 1 and not is_secret and len(self._outer) <= DEPTH_MAX
-        text = self._uniform(items, path) if is_uniform else ""
+        text = self._uniform(items, path) if is_uniform else None
         return text or f"[{','.join([self._describe(each, path, is_secret) for each in items])}]"
 
-    def _uniform(self, items: Sequence[Any], path: str) -> str:
-        """Describe items of one class. Return "" if they must be described one by one."""
+    def _uniform(self, items: Sequence[Any], path: str) -> str | None:
+        """Describe items of one class. Return None if they must be described one by one."""
         kind: type = type(items[0])
         if kind is float:
             return f"[{b64encode(struct.pack(f'<{len(items)}d', *items)).decode()}]"
@@ -319,7 +322,7 @@ class Description:
         elif kind is str:
             text = "\0".join(items)
             if text.count("\0") != len(items) - 1 or ("://" in text and ("@" in text or "?" in text)):
-                return ""
+                return None
             if "://" in text:
                 parts = _HOST.split(f"\0{text}")
                 self.locations += parts[1::2]
@@ -329,15 +332,15 @@ class Description:
             return f"[{','.join(map(_to_text(kind), items))}]"
         elif kind is list and len({*map(id, items)}) == len(items):
             if _has_credential([each[0] for each in items if len(each) == 2]):
-                return ""
+                return None
             self._outer.append(id(items))
             text = repr([*map(len, items)]) + self._column([*chain.from_iterable(items)], path, False)
             self._outer.pop()
             return text
         return self._by_columns(items, path)
 
-    def _by_columns(self, rows: Sequence[Any], path: str) -> str:
-        """Describe distinct rows of one class. Return "" if they do not have the same columns."""
+    def _by_columns(self, rows: Sequence[Any], path: str) -> str | None:
+        """Describe distinct rows of one class. Return None if they do not have the same columns."""
         first, columns = rows[0], list[tuple[str, str, Callable[[Any], Any]]]()
         kind: type = type(first)
         if field_names(kind) and getattr(first, "__pydantic_extra__", None) is None:
@@ -348,11 +351,11 @@ class Description:
             elif kind is not dict and not (len(first) == 2 and _has_credential([r[0] for r in rows])):
                 columns = [("", path, itemgetter(index)) for index in range(len(first))]
         if not 0 < len(columns) <= len(rows) or len({*map(id, rows)}) < len(rows):
-            return ""
+            return None
         try:
             contents = [[*map(read, rows)] for _, _, read in columns]
         except (KeyError, AttributeError):
-            return ""
+            return None
         self._outer.append(id(rows))
         parts = [
             f"{name!r}={self._column(items, path, _is_credential(name))}"
@@ -374,7 +377,7 @@ def named_arguments(
         Input(f"{prefix}{index}", *each) for index, each in enumerate(zip(names, arguments, strict=False))
     ]
     rest = [*arguments[len(names) :]]
-    return [*named, Input(f"{prefix}*", parameters.more_positional, rest)] if rest else named
+    return [*named, Input(f"{prefix}*", parameters.var_positional, rest)] if rest else named
 
 
 def bound_inputs(function: Any) -> Iterator[Input]:
@@ -407,7 +410,7 @@ def tag(name: str) -> str:
 def _kind_of(
     kind: type,
 ) -> Literal["scalar", "enum", "secret", "constant", "data", "callable", "engine", "object"]:
-    """A constant is a container that cannot change, and so is data even if it is a global object."""
+    """Classify a type. A constant is an immutable container, which is data even if it is global."""
     package, has_fields = package_of(kind.__module__), bool(field_names(kind))
     if issubclass(kind, Enum):
         return "enum"

@@ -25,7 +25,7 @@ from ...databases import WrongUse
 from ...errors import Refused, RolledBack, Stopped, UnclearAnswer
 from ...tracing import has_tracer, span
 from ...values import NotStorable
-from ..determinism.unusable_results import LOST
+from ..determinism.mutations import LOST
 from ..introspection.tasks import start_task
 from ..journal.journal import Journal
 from ..options import SECONDS_MAX
@@ -69,8 +69,10 @@ class Attempts:
         *,
         is_late: bool = False,
     ) -> None:
-        """With `undo`, it executes that as the step's compensation. With `is_late`, it makes one attempt
-        during the rollback, which is not recorded."""
+        """Start the task. With `undo`, it executes that as the step's compensation.
+
+        With `is_late`, it makes one attempt during the rollback, which is not recorded.
+        """
         work = undo or operation.work
         assert work is not None
         self.execution = execution
@@ -109,7 +111,7 @@ class Attempts:
 
     @property
     def only_awaits_child(self) -> bool:
-        """Whether it is such a step, and waits now. It can then be repeated at no cost."""
+        """Whether the step is only a call, and is waiting for its child. It can be repeated at no cost."""
         return self.awaited_children > 0 and self.is_only_a_call
 
     @property
@@ -118,7 +120,7 @@ class Attempts:
 
     @property
     def outcome(self) -> Entry | None:
-        """Once the task has ended without an error: the entry to append, if there is one."""
+        """The entry to append, if there is one, once the task has ended without an error."""
         own = None if self.task.cancelled() else self.task.result()
         entry = own if own and own.kind != "failed" else self.completion or own
         return entry and self.execution.unusable_results.to_store(entry)
@@ -151,12 +153,10 @@ class Attempts:
         return self._sent[message]
 
     def note_child(self, gid: str) -> Entry:
-        """Implements `context.Caller`."""
         step = self.operation.entry
         return Entry("child", step.id, name=gid, seen=step.seen, patches=step.patches)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
-        """Implements `context.Caller`."""
         self.awaited_children += 1
         is_unwanted = self.execution.replay.rollback is not None or self.execution.is_draining
         if is_unwanted and not self.is_undo:
@@ -419,7 +419,7 @@ def failure_entry(error: BaseException) -> Entry:
 
 
 def _traceback_of(error: BaseException) -> str:
-    """Leave out the library's frames, and the message at the end, which may differ in every attempt."""
+    """Format a traceback without the library's frames, and without the message, which may vary."""
     found = TracebackException.from_exception(error)
     found.stack[:] = [frame for frame in found.stack if not Path(frame.filename).is_relative_to(_LIBRARY)]
     text = "".join(found.format()).removesuffix("".join(found.format_exception_only())).rstrip()

@@ -1,7 +1,7 @@
-"""What one execution knows about the workflows that it has called, and how it records those calls.
+"""Tracks and records the calls that one execution makes to other workflows.
 
-`child_calls.py` makes the calls. docs/reference/workflow-api.md says what becomes of a child when its
-parent ends.
+`child_calls.py` makes the calls. docs/reference/workflow-api.md says what becomes of a child when its parent
+ends.
 """
 
 from __future__ import annotations
@@ -30,20 +30,18 @@ class Parent(Protocol):
     gid: str
     journal: Journal
     replay: Replay
-    is_leaving: bool
+    is_stopping: bool
 
     async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None: ...
 
 
 class Children:
-    """The workflows that one execution has called."""
-
     def __init__(self, execution: Parent) -> None:
         self.ids: dict[str, bool] = {}
         """The workflows that a rollback cancels, and whether the journal has each yet."""
         self.started: set[str] = set()
         """The workflows that it has started without waiting. Each becomes a child once it is awaited."""
-        self.handed_on: set[str] = set()
+        self.inherited: set[str] = set()
         """The children whose outcome an earlier round of `continue_as_new` has not received."""
         self.awaited: Counter[str] = Counter()
         """The workflows that it is waiting for, also in steps. "" is one of another cluster, or a backoff."""
@@ -68,7 +66,7 @@ class Children:
                 self.ids[entry.name] = True
                 self._link(entry)
             elif entry.kind == "request" and not entry.id:
-                self.handed_on.add(entry.name)
+                self.inherited.add(entry.name)
             elif entry.kind == "request":
                 self._requests[_key(entry)] = entry
                 self._unstored.discard(_key(entry))
@@ -139,9 +137,9 @@ class Children:
             or any(gid not in ends for gid in self.unrecorded)
         )
 
-    def to_hand_on(self) -> Iterator[Entry]:
+    def to_carry_over(self) -> Iterator[Entry]:
         """Yield the entries with which the next round of `continue_as_new` may still await these children."""
-        for gid in [*self.ids, *self.handed_on - self.ids.keys()][:REQUESTS_MAX]:
+        for gid in [*self.ids, *self.inherited - self.ids.keys()][:REQUESTS_MAX]:
             if not self._has_outcome(gid):
                 yield Entry("request", type="run", name=gid)
 
@@ -161,7 +159,7 @@ class Children:
             if not self.awaited[gid]:
                 del self.awaited[gid]
                 # After a shutdown, the coordinator must still record the end for the next worker.
-                if not self._execution.is_leaving and self._announced.pop(gid, None) is not None:
+                if not self._execution.is_stopping and self._announced.pop(gid, None) is not None:
                     self._execution.journal.set_awaited(self._announced, is_urgent=False)
 
     def announce(self, gid: str, step_id: str) -> None:
@@ -172,5 +170,5 @@ class Children:
 
 
 def _key(request: Entry) -> tuple[str, ...]:
-    """A step records each workflow that it starts, but only the first that it signals or cancels."""
+    """Return the key of a request. Each start is recorded, but only a step's first signal or cancel."""
     return request.id, request.undo, request.type, request.name if request.type == "start" else ""

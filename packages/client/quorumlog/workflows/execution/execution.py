@@ -62,6 +62,10 @@ _DROPPED: Final = "workflow %s had returned when a task asked for its %s %s, whi
 logger = logging.getLogger("quorumlog.workflows")
 
 
+class Irreversible(Halted):
+    """The function has failed after its point of no return."""
+
+
 class Execution(ExecutionState):
     """Connects a workflow's function, its `Replay` and its `Journal`.
 
@@ -104,7 +108,7 @@ class Execution(ExecutionState):
     @property
     def can_suspend(self) -> bool:
         """Whether a replay would bring a waiting workflow to where it is, as far as the engine can tell."""
-        if not self.may_suspend or self.is_leaving or self.replay.is_paused or self.replay.rollback:
+        if not self.may_suspend or self.is_stopping or self.replay.is_paused or self.replay.rollback:
             return False
         awaited = self.children.awaited
         if self.overdue or self.health.is_flagged or "" in awaited or len(awaited) > AWAITED_MAX:
@@ -135,7 +139,7 @@ class Execution(ExecutionState):
         arguments = self.claimed.get("arguments", "[[], {}]")
         self.comparison = Comparison(self.gid, arguments, recorded, self.replay)
         self.legacy, self._is_open = legacy, True
-        self.replay.is_paused = self.is_leaving or BARRIERS in self.holds or RESENT in self.holds
+        self.replay.is_paused = self.is_stopping or BARRIERS in self.holds or RESENT in self.holds
         self.progressed()
 
     async def run(
@@ -192,7 +196,7 @@ class Execution(ExecutionState):
             raise held_as_resent(self)
         self.health.flag(UNCHECKED, "")
         self.lost_steps.report()
-        self.replay.is_paused = self.is_leaving or self.has_ended
+        self.replay.is_paused = self.is_stopping or self.has_ended
         self.replay.schedule()
 
     async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
@@ -213,7 +217,7 @@ class Execution(ExecutionState):
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
             reason = reason_or_none
             if replay.is_irreversible and replay.rollback is None:
-                raise Halted(_IRREVERSIBLE.format(reason=reason))
+                raise Irreversible(_IRREVERSIBLE.format(reason=reason))
         else:
             result = self.encode(task.result(), "the result of the workflow", returns)
             self.comparison.check_output(result, "its result")
@@ -261,7 +265,7 @@ class Execution(ExecutionState):
             )
         )
         if replay.rollback is None:
-            for entry in self.children.to_hand_on():
+            for entry in self.children.to_carry_over():
                 self.journal.append(entry)
             self.journal.continue_as_new(request.arguments, replay.inbox)
             await self.until(lambda: replay.rollback is not None)
@@ -315,7 +319,7 @@ class Execution(ExecutionState):
 
     def leave(self) -> None:
         """Start no further step, because the worker is shutting down."""
-        self.is_leaving = True
+        self.is_stopping = True
         self._pause()
 
     def _pause(self) -> None:
@@ -424,7 +428,7 @@ class Execution(ExecutionState):
 
     def _complete(self, attempts: Attempts) -> None:
         """Stop the attempts of a step if an operator has completed it."""
-        if result := self.given_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
+        if result := self.operator_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
             attempts.complete(result)
 
     # --- what the function asks for -------------------------------------------------------------------------
@@ -445,7 +449,7 @@ class Execution(ExecutionState):
     async def perform(self, operation: Operation, inputs: Inputs | None = None) -> Entry:
         """Return the entry that ends an operation, once the journal has it. Raises Cancelled and Gone."""
         replay = self.replay
-        if not self.is_over:
+        if not self.is_terminated:
             try:
                 if len(replay.operations) - replay.calls >= STEPS_MAX and not replay.has_rollback:
                     raise Halted(
@@ -461,7 +465,7 @@ class Execution(ExecutionState):
                 self.halt(error)
         elif self.journal.ended is not None and self.journal.ended.succeeded:
             self._warn_if_dropped(operation)
-        if not self.is_over:
+        if not self.is_terminated:
             self.activity.note_task()
             try:
                 entry = await operation.result
@@ -470,12 +474,12 @@ class Execution(ExecutionState):
                     self.comparison.journal_values.add(entry.data if entry.kind == "done" else "")
                     return entry
             except asyncio.CancelledError:
-                if not self.is_over:
+                if not self.is_terminated:
                     self.may_suspend = False  # a replay would have to wait for the same timeout again
                     self.replay.abandon(operation)
                 raise
         await asyncio.sleep(0)  # a function that catches everything in a loop must not block the event loop
-        raise Gone if self.is_over else Cancelled
+        raise Gone if self.is_terminated else Cancelled
 
     def _is_unusable(self, outcome: Entry) -> bool:
         """Halt instead of going on without a step's change. A rollback or a rewind starts no new step."""
@@ -495,7 +499,7 @@ class Execution(ExecutionState):
 
     def set_progress(self, data: str) -> None:
         """Publish the progress, unless an earlier execution has done so, and perhaps a later one."""
-        if not (self.is_over or self.replay.has_later_step):
+        if not (self.is_terminated or self.replay.has_later_step):
             self.journal.set_progress(data)
 
     # --- what the replay and the journal ask for ------------------------------------------------------------
@@ -525,10 +529,10 @@ class Execution(ExecutionState):
             self._receive_actions(entries)
         elif self.actions.rewind is not None:
             self.actions.receive(entries)
-        if self.is_suspending and not self.is_over:  # the coordinator has declined
-            self.is_suspending, self.replay.is_paused = False, self.is_leaving or self.has_ended
+        if self.is_suspending and not self.is_terminated:  # the coordinator has declined
+            self.is_suspending, self.replay.is_paused = False, self.is_stopping or self.has_ended
             self.replay.schedule()
-        if entries and not self.is_over:
+        if entries and not self.is_terminated:
             self.replay.receive(entries)
         else:
             self.progressed()
@@ -536,7 +540,7 @@ class Execution(ExecutionState):
     def _receive_actions(self, entries: Sequence[Entry]) -> None:
         self.redelivery.receive(entries)
         self.actions.receive(entries)
-        for entry in entries if not self.is_over else ():
+        for entry in entries if not self.is_terminated else ():
             if entry.kind == "rewind" and self._has_begun:
                 self._begin_rewind()
             elif entry.kind == "complete" and entry.id in self.running:
@@ -574,7 +578,7 @@ class Execution(ExecutionState):
                 self.health.note_progress()
         elif operation.scope.is_closed and not attempts.is_undo:
             self.replay.give_up(operation)
-        if not (self.is_over or self.is_leaving):
+        if not (self.is_terminated or self.is_stopping):
             self.health.flag(operation.id, "")
             self.lost_steps.report()
         self.progressed()
@@ -582,15 +586,19 @@ class Execution(ExecutionState):
     # --- waiting --------------------------------------------------------------------------------------------
 
     def progressed(self) -> None:
-        """Also let the health check and the worker see the change."""
+        """Wake the waiters, and notify the health check and the worker."""
         super().progressed()
-        if self._is_open and not self.is_over:
+        if self._is_open and not self.is_terminated:
             self.health.watch(self._only_waits, self._has_steps)
             self.on_progress(self)
 
     def _only_waits(self) -> bool:
         """Return whether it only waits: for a slot, a timer, an event, a child or the end of a backoff."""
-        if self.is_over or self.activity.computing or any(each.is_working for each in self.running.values()):
+        if (
+            self.is_terminated
+            or self.activity.computing
+            or any(each.is_working for each in self.running.values())
+        ):
             return False
         waits = (each for each in self.replay.operations.values() if not (each.work or each.result.done()))
         is_waiting = bool(self.running or self.awaited_children or any(waits))
@@ -602,7 +610,7 @@ class Execution(ExecutionState):
         )
 
     def _check_for_stall(self, last_position: int) -> None:
-        """The function may await things that are no steps, so a replay cannot know that it waits in vain."""
+        """Flag a replay that makes no progress. It cannot fail, since the function may await anything."""
         replay, attention = self.replay, ""
         if replay.position == last_position and (blocker := replay.blocker):
             what = "end the wait for step" if blocker.kind == "closed" else "come to step"

@@ -1,4 +1,4 @@
-"""Tells the coordinator whether a workflow needs attention, and that it does not kill its worker."""
+"""Reports whether a workflow needs attention, and clears the suspicion that it crashes its workers."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ class Health:
     """The reasons for which one execution needs attention. Each ends when its cause does."""
 
     def __init__(self, journal: Journal, attention: str, expiries: int) -> None:
-        """`attention` is what an earlier worker has reported, and `expiries` how many workers were lost."""
+        """Begin with the reason that an earlier worker has reported, and the number of workers lost."""
         self.on_healthy: Callable[[], None] = lambda: None
         self._journal = journal
         self._reasons = {_INHERITED: attention} if attention else {}
         self._reported = attention
-        self._is_in_doubt = expiries > 0
+        self._is_suspect = expiries > 0
         self._check: asyncio.TimerHandle | None = None
 
     @property
     def is_flagged(self) -> bool:
-        """Whether it has a reason that needs this execution. That of lost steps outlasts a suspension."""
+        """Whether a reason keeps the workflow in memory. That of lost steps survives a suspension."""
         return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:
@@ -49,31 +49,30 @@ class Health:
         self.flag("", "")
 
     def note_cleared(self) -> None:
-        """The coordinator has cleared the reason. One that still holds is reported again."""
+        """Note that the coordinator has cleared the reason. One that still holds is reported again."""
         self._reasons.pop(_INHERITED, None)
         self._reported = ""
 
     def note_progress(self) -> None:
-        """A step has ended."""
-        self._clear_doubt()
+        self._clear_suspicion()
         self.flag(_INHERITED, "")
 
     def watch(self, only_waits: Callable[[], bool], has_steps: Callable[[], bool]) -> None:
-        """Soon check whether the workflow only waits. That shows as much as a step that ends."""
-        if self._check is not None or not (self._is_in_doubt or _INHERITED in self._reasons):
+        """Check shortly whether the workflow only waits, which counts as progress."""
+        if self._check is not None or not (self._is_suspect or _INHERITED in self._reasons):
             return
 
         def check() -> None:
             self._check = None
             if only_waits():
-                self._clear_doubt()
+                self._clear_suspicion()
                 if not has_steps():
                     self.flag(_INHERITED, "")
 
         self._check = asyncio.get_running_loop().call_later(SETTLE_S, check)
 
-    def _clear_doubt(self) -> None:
-        if self._is_in_doubt:
-            self._is_in_doubt = False
+    def _clear_suspicion(self) -> None:
+        if self._is_suspect:
+            self._is_suspect = False
             self._journal.report_healthy()
             self.on_healthy()

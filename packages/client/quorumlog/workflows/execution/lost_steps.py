@@ -23,13 +23,12 @@ from typing import Any, Final, Protocol
 from ..._protocol import holds, step_rows
 from ..._protocol.entries import OUTCOME_KINDS, Entry
 from ..._protocol.hints import tx_command
-from ..._protocol.redaction import redact
 from ..._protocol.state import ROLLBACK
 from ..._protocol.step_rows import StepRow
 from ...errors import Refused
 from ..journal.connection import Answer
 from ..journal.journal import Journal
-from ..replay.identity import step_name
+from ..replay.identity import describe_step, step_name
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..signals import Held
@@ -53,14 +52,14 @@ class _Execution(Protocol):
     actions: OperatorActions
 
     @property
-    def is_over(self) -> bool: ...
+    def is_terminated(self) -> bool: ...
 
 
 class LostSteps:
     """What one execution has learned of the barrier rows of its workflow."""
 
     def __init__(self, execution: _Execution, before_unix_s: int) -> None:
-        """`before_unix_s` is 0 unless a restore may have lost steps of the workflow."""
+        """Create the tracker. `before_unix_s` is 0 unless a restore may have lost steps."""
         self._execution = execution
         self._before_unix_s = before_unix_s
         self._rows: dict[tuple[str, str], StepRow] = {}
@@ -173,7 +172,7 @@ class LostSteps:
             self._branch_ids[step.id] = f"{usual}={tag}"
 
     def _label(self, step: Entry) -> str:
-        """A replay may give a step slightly other data, so its recorded entry counts."""
+        """Return the label of a step's recorded entry, since a replay may give it slightly other data."""
         return _label_of(self._execution.replay.recorded.get(step.id, step))
 
     def _tag(self, step: Entry) -> str:
@@ -223,7 +222,7 @@ class LostSteps:
     def report(self) -> None:
         """Flag the workflow while it has lost steps. Each later owner then asks its barriers too."""
         execution = self._execution
-        if not self._rows or execution.is_over:
+        if not self._rows or execution.is_terminated:
             return
         lost = "" if self._may_end else self.describe()
         if bool(lost) != self._is_reported:
@@ -237,8 +236,9 @@ class LostSteps:
     def _check_repeat(self, step: Operation) -> None:
         if not (self._may_repeat or step.id in self._accepted) and (lost := self.describe()):
             self._execution.replay.record_beginning(step)  # for `tx done`
+            release = release_command(self._execution.gid)
             raise Held(
-                f"{holds.MAY_REPEAT}: {_named(step)}.{lost} `{release_command(self._execution.gid)}` lets it"
+                f"{holds.MAY_REPEAT}: {describe_step(step.entry)}.{lost} `{release}` lets it"
                 f" go on, and steps without a barrier may then repeat{self._or_stop()}"
             )
 
@@ -247,14 +247,16 @@ class LostSteps:
             self._execution.replay.record_beginning(step)
             gid = self._execution.gid
             raise Held(
-                f"{holds.OTHER_STEP}: {_named(step)}.{lost} If it is one of them, run"
+                f"{holds.OTHER_STEP}: {describe_step(step.entry)}.{lost} If it is one of them, run"
                 f" `{tx_command('done', gid, step.id, options='--reason TEXT')}`. If it is new and"
                 f" should run, use `{tx_command('accept', gid, options='--reason TEXT')}`{self._or_stop()}"
             )
 
     def check_end(self, *, continues: bool = False) -> None:
-        """Raise Held if the function has ended without coming to its lost steps. If it `continues` as new, it
-        may yet come to those of later generations."""
+        """Raise Held if the function has ended without reaching its lost steps.
+
+        If it `continues` as new, it may yet reach those of later generations.
+        """
         next_generation = self._execution.claimed.get("generation", 0) + 1 if continues else inf
         generations = (step_rows.generation_of(row.branch_id) for row in self._lost())
         if not self._may_end and min(generations, default=inf) < next_generation:
@@ -296,7 +298,3 @@ def _position(row: StepRow) -> str:
 def _rerun_number(row: StepRow) -> int:
     found = _RUN_SUFFIX.search(row.branch_id)
     return int(found[1]) if found and found[1] else 0
-
-
-def _named(step: Operation) -> str:
-    return f"step {step.id}, {redact(step.entry.name)}"

@@ -1,6 +1,6 @@
-"""What operators have asked of a workflow, as its journal says: to complete steps, and to rewind it.
+"""The requests of operators in a workflow's journal: to complete a step, or to rewind the workflow.
 
-design/workflows.md has the design. `Execution` carries the requests out.
+`Execution` carries them out. design/workflows.md has the design.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..signals import Held
 
 
 class OperatorActions:
-    """It learns of entries as they arrive, before they are handed to the function, which never sees these."""
+    """Collects operators' requests from journal entries. The workflow function never sees them."""
 
     def __init__(self) -> None:
         self.rewind: Entry | None = None
@@ -29,7 +29,7 @@ class OperatorActions:
         """For each step id: the last entry of each run that a rewind has made void."""
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
-        """Read a whole journal. Return it with its void entries blanked, so that positions stay."""
+        """Read a whole journal. Return it with placeholders for the entries that rewinds have voided."""
         entries, by_rewind = split_void(journal)
         for void in by_rewind:
             runs = {entry.id: entry for entry in void if entry.kind == "begun" or entry.kind in OUTCOME_KINDS}
@@ -52,17 +52,18 @@ class OperatorActions:
                     self.late_children.clear()
 
     def reruns(self, step_id: str) -> int:
-        """Return how many runs of a step were made void."""
+        """Return how often an operator has had a step run again."""
         return len(self._earlier_runs.get(step_id, ()))
 
     def earlier_runs(self, step_id: str) -> Sequence[Entry]:
-        """Return the last entry of each of those runs."""
+        """Return the last entry of each run of a step that a rewind has voided."""
         return self._earlier_runs.get(step_id, ())
 
     def branch_id(self, step: Entry) -> str:
         """Return the id by which a barrier knows this run of a step.
 
-        Each run has its own, unless the one before may still take effect. Then at most one of the two does.
+        A rerun normally gets a new id, so that the barrier lets it through. If the previous run may still
+        take effect, the two share an id, so that at most one of them does.
         """
         runs = self._earlier_runs.get(step.id)
         if runs is None:

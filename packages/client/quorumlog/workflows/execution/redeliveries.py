@@ -12,11 +12,11 @@ from typing import Any, Final
 from ..._protocol import payload_digests, starts
 from ..._protocol.entries import Entry
 from ..._protocol.hints import tx_command
-from ..._protocol.redaction import redact
 from ..._protocol.redeliveries import ACTION_DONE, RESTORED_PARAMETER
 from ..._protocol.refusals import ID_REUSED, Refusal
 from ..._protocol.state import ROLLBACK
 from ...errors import Refused
+from ..replay.identity import describe_step
 from ..replay.scopes import Operation
 from ..signals import Held
 from .operator_actions import held_rollback
@@ -59,7 +59,7 @@ class Redelivery:
         """Make one attempt of a step or its compensation, unless that would mix two uses. Raises Held."""
         earlier = self.earlier_digest
         if earlier and step.entry.type in WITHOUT_BARRIER:
-            raise self.held(f"{_named(step)} has no barrier to ask, and was not executed")
+            raise self.held(f"{describe_step(step.entry)}, has no barrier to ask, and was not executed")
         if earlier and not is_undo:
             step.entry = step.entry._replace(earlier_digest=earlier)
         try:
@@ -71,11 +71,11 @@ class Redelivery:
             if is_undo and refusal.is_before_restore:
                 raise held_rollback(self._gid, f"It waits to compensate step {step.id}") from None
             if is_undo and refusal.is_reuse(digest):
-                raise self.held(f"{_named(step)} was not compensated") from None
+                raise self.held(f"{describe_step(step.entry)}, was not compensated") from None
             if refusal.is_reuse(earlier):
-                raise self.held(f"{_named(step)} may have run with the new arguments") from None
+                raise self.held(f"{describe_step(step.entry)}, may have run with the new arguments") from None
             if earlier and refusal.has_no_record:
-                raise self.held(f"{_named(step)} was not done by that attempt") from None
+                raise self.held(f"{describe_step(step.entry)}, was not done by that attempt") from None
             if earlier or not (reported := refusal.earlier_digest(digest)):
                 raise
             self.earlier_digest = self.earlier_digest or reported
@@ -98,7 +98,3 @@ def _is_own_work(step: Entry) -> bool:
     """Return whether a step that has succeeded is known to write, and was not just looked up."""
     writes = step.type == "transaction" or step.has_barrier or step.undo
     return bool(writes) and not step.earlier_digest
-
-
-def _named(step: Operation) -> str:
-    return f"step {step.id}, {redact(step.entry.name)},"

@@ -19,11 +19,11 @@ from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
 from ..._protocol.hints import tx_command
 from ..._protocol.holds import CONTRADICTED, RESENT, UNCHECKED, resent_reason
-from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
 from ..._protocol.state import ROLLBACK
 from ...errors import Refused
 from ..introspection.tasks import start_task
+from ..replay.identity import describe_step
 from ..signals import Held
 from .operator_actions import held_rollback, release_command
 from .state import ExecutionState
@@ -45,9 +45,7 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
     This has no effect. Raises Held.
     """
     replay, unchecked = execution.replay, None
-    if (
-        RESENT in execution.holds
-    ):  # its first step may name a database, and a blocking function takes a moment
+    if RESENT in execution.holds:  # its first step may name a database, and a thread needs time to get there
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_STEP_S):
                 await execution.until(lambda: bool(replay.operations) or not execution.tasks)
@@ -73,15 +71,16 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
             raise _contradiction(execution, step, state)
     if unchecked and not replay.has_rollback:
         raise Held(
-            f"{UNCHECKED}: {_named(unchecked)}, may have been undone after the backup, and its participant"
-            f" cannot be asked. If the step still stands, run `{release_command(execution.gid)}`"
+            f"{UNCHECKED}: {describe_step(unchecked)}, may have been undone after the backup, and its"
+            " participant cannot be asked. If the step still stands, run"
+            f" `{release_command(execution.gid)}`"
         )
 
 
 def check_refusal(execution: ExecutionState, step: Entry, refusal: Refusal) -> None:
     """Raise Held if a barrier refuses a step because the original cluster has undone it."""
     if step.type in ("transaction", "post") and refusal.is_compensated:
-        check_rollback(execution, f"{_named(step)}, {_FINDINGS['undone']}, and so is refused")
+        check_rollback(execution, f"{describe_step(step)}, {_FINDINGS['undone']}, and so is refused")
 
 
 def check_rollback(execution: ExecutionState, reason: str) -> None:
@@ -106,8 +105,9 @@ async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awa
             if failures >= execution.attempts_max:
                 execution.health.flag(
                     UNCHECKED,
-                    f"{UNCHECKED}: asking the barrier of {_named(step)}, fails with {type(error).__name__},"
-                    f" and is retried. To go on without the check, run `{release_command(execution.gid)}`",
+                    f"{UNCHECKED}: asking the barrier of {describe_step(step)}, fails with"
+                    f" {type(error).__name__}, and is retried. To go on without the check, run"
+                    f" `{release_command(execution.gid)}`",
                 )
         await asyncio.sleep(backoff_s(failures - 1, first_s=0.5, max_s=10))
     return "done"
@@ -118,13 +118,13 @@ def held_as_resent(execution: ExecutionState) -> Held:
 
 
 def _contradiction(execution: ExecutionState, step: Entry, state: _State) -> Held:
-    """A rollback would run the undo of a step that its database lacks, and skip one that it has lost."""
+    """Return the error for a barrier that contradicts the journal.
+
+    It suggests a rollback only for a step that was undone. Otherwise a rollback would compensate a step that
+    its database lacks, or skip a compensation that it has lost.
+    """
     end = tx_command("rollback" if state == "undone" else "stop", execution.gid, options="--reason TEXT")
     return Held(
-        f"{CONTRADICTED}: {_named(step)}, {_FINDINGS[state]}.{execution.lost_steps.describe()} Run `{end}`."
-        f" Or correct the data, and run `{release_command(execution.gid)}`"
+        f"{CONTRADICTED}: {describe_step(step)}, {_FINDINGS[state]}.{execution.lost_steps.describe()}"
+        f" Run `{end}`. Or correct the data, and run `{release_command(execution.gid)}`"
     )
-
-
-def _named(step: Entry) -> str:
-    return f"step {step.id}, {redact(step.name)}"

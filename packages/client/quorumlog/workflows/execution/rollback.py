@@ -24,7 +24,7 @@ class Rollback:
     def __init__(
         self, execution: ExecutionState, start: Callable[[Attempts], None], running: Container[str]
     ) -> None:
-        """`start` tracks the attempts of a step. Its id is in `running` until their outcome is appended."""
+        """Prepare a rollback. `start` tracks a step, whose id is in `running` until it has an outcome."""
         self._execution = execution
         self._start = start
         self._running = running
@@ -75,7 +75,11 @@ class Rollback:
         for number, operation in enumerate(execution.replay.operations.values()):
             position, outcome = execution.replay.outcomes.get(operation.id, (inf, None))
             is_unsure = outcome is None or outcome.kind == "failed"
-            if is_unsure and operation.entry.undo and (result := execution.given_result(operation, "action")):
+            if (
+                is_unsure
+                and operation.entry.undo
+                and (result := execution.operator_result(operation, "action"))
+            ):
                 outcome = Entry("done", data=result)
             is_done = outcome is not None and outcome.kind == "done"
             if operation.id in execution.undone or not (
@@ -100,13 +104,13 @@ class Rollback:
         That includes a `child.run` that has not got as far as naming its child.
         """
         own, function = self._execution.children.of_step(step.id), step.function
-        method = workflow_method(function) if function else ""
+        method = workflow_method(function) if function else None
         if method == "run" and not self._execution.children.has_run_any(step.entry):
             return True
         return bool(own) and own <= children and method in ("run", "result")
 
     async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
-        """If all children of an unfinished step have succeeded: run it again, for its compensation's sake.
+        """Run an unfinished step again if all its children have succeeded, and return its result.
 
         Without the result, the compensation would take the children for rolled back.
         """
@@ -116,7 +120,7 @@ class Rollback:
         may_repeat = operation.work.retry.attempts is None or is_call_of_workflow(operation.entry)
         if not (operation.undo_needs_result and may_repeat and children and children <= succeeded):
             return None
-        await execution.until(lambda: not execution.is_leaving)
+        await execution.until(lambda: not execution.is_stopping)
         self._start(attempts := Attempts(execution, operation, is_late=True))
         await execution.until(lambda: operation.id not in self._running)
         await execution.wait_for_overdue()
@@ -142,6 +146,6 @@ class Rollback:
             self.check(operation, data, is_done=is_done)
             return undo(data, is_done)
 
-        await execution.until(lambda: not execution.is_leaving)
+        await execution.until(lambda: not execution.is_stopping)
         self._start(Attempts(execution, operation, Work(action)))
         await execution.until(lambda: operation.id in execution.undone and execution.journal.is_idle)

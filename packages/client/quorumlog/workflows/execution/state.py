@@ -1,4 +1,4 @@
-"""What all parts of an execution share: its journal, its replay, its limits, and the wait for changes."""
+"""The state that all parts of an execution share: its journal, its replay and its limits."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from ..._protocol.redaction import redact
 from ...http import Reply
 from ...values import InvalidValue, NotStorable, from_json_strict, to_stored
 from ..determinism.comparison import Comparison
-from ..determinism.mutations import TaskActivity
-from ..determinism.unusable_results import UnusableResults
+from ..determinism.mutations import TaskActivity, UnusableResults
 from ..journal.connection import Answer, Cluster
 from ..journal.journal import Journal
 from ..migrations.legacy import Legacy
@@ -84,7 +83,7 @@ class ExecutionState:
     def __init__(
         self, gid: str, claimed: Answer, journal: Journal, environment: Environment, attempts_max: int
     ) -> None:
-        """After `attempts_max` failures of a step, the workflow needs attention. Retries continue."""
+        """Set up the state. After `attempts_max` failures of a step, the workflow needs attention."""
         self.gid = gid
         self.claimed = claimed
         self.payload_digest: str = claimed.get(payload_digests.FIELD, "")
@@ -121,11 +120,11 @@ class ExecutionState:
         self.may_suspend = True
         """False once the function has done something that a replay could not repeat."""
         self.definition: Definition | None = None
-        self.replay_risk = ""
-        """Why a replay may not behave like this execution, although nothing rules it out; "" if it will."""
+        self.replay_risk: str | None = None
+        """Why a replay may not behave like this execution, although nothing rules it out; None if it will."""
         self.is_suspending = False
         """Whether it has asked to be suspended, and that has not been declined."""
-        self.is_leaving = False
+        self.is_stopping = False
         self.has_ended = False
         """Whether the function has ended, or gets no further step because of a cancel or a rewind."""
         self.is_draining = False
@@ -139,7 +138,7 @@ class ExecutionState:
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
 
     @property
-    def is_over(self) -> bool:
+    def is_terminated(self) -> bool:
         """Whether the function gets no further result."""
         return self.journal.is_closed or self._halted is not None
 
@@ -155,7 +154,7 @@ class ExecutionState:
         raise Gone
 
     def _for_operators(self, text: str) -> str:
-        """Cut an error's text if values are hidden. It quotes them only after its first colon."""
+        """Truncate an error's text if values are hidden. They follow its first colon."""
         summary = text.partition(":")[0]
         return summary if self.hides_values and summary != "nondeterminism" else text
 
@@ -195,17 +194,17 @@ class ExecutionState:
         self._bytes += len(data) if has_room else 0
         return has_room
 
-    def given_result(self, operation: Operation, op: str) -> str:
-        """Return the result with which an operator has completed a step, as JSON; "" if none has.
+    def operator_result(self, operation: Operation, op: str) -> str | None:
+        """Return the result with which an operator has completed a step, as JSON; None if none has.
 
         One that the function could not use needs attention instead. As an outcome, it would be final.
         """
         request = self.actions.completions.get((operation.id, op))
         if request is None or operation.work is None:
-            return ""
+            return None
         is_known = operation.is_begun or operation.id in self.replay.recorded
         if not is_known and request.name != redact(operation.entry.name):  # new code has another step here
-            return ""
+            return None
         if op == "compensate":
             return "null"
         try:
@@ -215,7 +214,7 @@ class ExecutionState:
             call = f"{operation.id}/action, {redact(operation.entry.name)}"
             why = self._for_operators(str(error))
             self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {why}")
-            return ""
+            return None
 
     def branch_id(self, step: Entry) -> str:
         """Return the id by which a barrier knows a step. Its compensation may be that of its twin."""
@@ -229,9 +228,9 @@ class ExecutionState:
     # --- waiting --------------------------------------------------------------------------------------------
 
     def progressed(self) -> None:
-        """Wake those whose condition may hold now."""
+        """Wake the waiters whose conditions hold now."""
         for waiter, condition in self._waiters.items():
-            if not waiter.done() and (self.is_over or condition()):
+            if not waiter.done() and (self.is_terminated or condition()):
                 waiter.set_result(None)
 
     async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None:
@@ -293,7 +292,7 @@ class Caller(Protocol):
 
     @property
     def is_undo(self) -> bool:
-        """A workflow that a compensation awaits is no child: the rollback must not cancel it."""
+        """Whether this is a compensation. The rollback must not cancel a workflow that one awaits."""
 
     @property
     def can_call(self) -> bool:

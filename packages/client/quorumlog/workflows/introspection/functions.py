@@ -1,4 +1,4 @@
-"""What a function object holds: its closure, its defaults, and the names and literals in its code."""
+"""Inspects function objects: their closures, their defaults, and the names and literals in their code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from typing import Any
 
 
 def unwrap(function: Any) -> Any:
-    """Return a function without its decorators."""
     return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
 
 

@@ -55,7 +55,7 @@ def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any]
 
 
 class SharedObjects:
-    """What is quickly known of the code around a step."""
+    """The shared objects around a step that can be found quickly."""
 
     def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> None:
         self._workflow, self._modules = workflow, (globals_of(workflow), globals_of(step))

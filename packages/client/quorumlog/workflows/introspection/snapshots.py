@@ -46,10 +46,10 @@ _OfClass: TypeAlias = tuple[type, Sequence[Any]]
 
 
 class _Items:
-    """How objects contain others: here as the items of a list or a set. The subclasses have other ways."""
+    """Reads and restores the items of lists and sets. Subclasses do so for other containers."""
 
     def __init__(self, holder: Callable[[Any], Any] | None = None) -> None:
-        """`holder` returns the container of an object that is not its own."""
+        """Create an accessor. `holder` returns an object's container, if that is not the object itself."""
         self._holder = holder
 
     def _holders(self, objects: Sequence[Any]) -> Sequence[Any]:
@@ -62,7 +62,7 @@ class _Items:
         return [*chain(map(len, holders), items)]
 
     def is_unchanged(self, objects: Sequence[Any], record: list[Any]) -> bool:
-        return _are_equal(self.read(objects), record)
+        return are_equal(self.read(objects), record)
 
     def parts(self, record: list[Any], count: int) -> list[Any]:
         """Return the items in the record of `count` objects."""
@@ -80,7 +80,7 @@ class _Items:
 
 
 class _Entries(_Items):
-    """In a dict."""
+    """Reads and restores the entries of dicts."""
 
     def _dicts(self, objects: Sequence[Any]) -> list[Any]:
         holders = self._holders(objects)
@@ -92,7 +92,7 @@ class _Entries(_Items):
         return [*map(dict.copy, self._dicts(objects))]
 
     def is_unchanged(self, objects: Sequence[Any], record: list[Any]) -> bool:
-        return _are_equal(self._dicts(objects), record)
+        return are_equal(self._dicts(objects), record)
 
     def parts(self, record: list[Any], count: int) -> list[Any]:
         return gc.get_referents(*record)
@@ -108,7 +108,7 @@ class _Entries(_Items):
 
 
 class _Slot(_Items):
-    """In one attribute."""
+    """Reads and restores one attribute."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -135,29 +135,29 @@ _IDENTITY: Final = _Items(lambda row: [getattr(row, _ORM_STATE).has_identity])
 
 
 class _Group(NamedTuple):
-    """What some objects of one class contained in one way."""
+    """The recorded contents of some objects of one class, as one accessor reads them."""
 
-    way: _Items
+    accessor: _Items
     objects: Sequence[Any]
     record: list[Any]
 
     def contents(self) -> Iterator[tuple[Any, dict[Any, Any]]]:
         """Yield each object with what it contained."""
-        return zip(self.objects, self.way.split(self.record, len(self.objects)), strict=True)
+        return zip(self.objects, self.accessor.split(self.record, len(self.objects)), strict=True)
 
     def changed(self) -> Iterator[object]:
-        if self.way is _ASSIGNED_FIELDS or self.way.is_unchanged(self.objects, self.record):
+        if self.accessor is _ASSIGNED_FIELDS or self.accessor.is_unchanged(self.objects, self.record):
             return
         is_set = isinstance(self.objects[0], set)
-        now = self.way.split(self.way.read(self.objects), len(self.objects))
+        now = self.accessor.split(self.accessor.read(self.objects), len(self.objects))
         for (value, before), after in zip(self.contents(), now, strict=True):
-            if self.way is _ATTRIBUTES:
+            if self.accessor is _ATTRIBUTES:
                 for name in _only_loaded(value, before.keys() ^ after.keys()):
                     if name in after:
                         del after[name]
                     else:
                         after[name] = before[name]
-            if not ({*before.values()} == {*after.values()} if is_set else _are_equal(before, after)):
+            if not ({*before.values()} == {*after.values()} if is_set else are_equal(before, after)):
                 yield value
 
 
@@ -204,12 +204,12 @@ class Snapshot:
     def _read(self, kind: type, objects: Sequence[Any]) -> list[_OfClass]:
         """Record objects of one class. Return what they contain, apart from constants."""
         inner: list[_OfClass] = []
-        for way in _ways(kind) if objects else ():
-            if way is not _ASSIGNED_FIELDS:
-                self._groups.append(_Group(way, objects, record := way.read(objects)))
-                inner += _by_class(way.parts(record, len(objects)))
+        for accessor in _accessors(kind) if objects else ():
+            if accessor is not _ASSIGNED_FIELDS:
+                self._groups.append(_Group(accessor, objects, record := accessor.read(objects)))
+                inner += _by_class(accessor.parts(record, len(objects)))
             elif not (self._is_deep or _have_all_fields(kind, objects)):
-                self._groups.append(_Group(way, objects, way.read(objects)))
+                self._groups.append(_Group(accessor, objects, accessor.read(objects)))
         return inner
 
     def changed(self) -> dict[int, object]:
@@ -253,7 +253,7 @@ class Snapshot:
         for group in self._groups:
             for value, contents in group.contents():
                 if id(value) in stale:
-                    recorded[id(value)][group.way] = contents
+                    recorded[id(value)][group.accessor] = contents
 
         def restored(value: Any) -> Any:
             key = id(value)
@@ -261,8 +261,8 @@ class Snapshot:
                 if isinstance(value, tuple):
                     return copies.setdefault(key, tuple.__new__(type(value), map(restored, value)))
                 copies[key] = copy.copy(value)  # before its parts, which may refer to it
-                for way, contents in recorded[key].items():
-                    way.write(copies[key], {name: restored(each) for name, each in contents.items()})
+                for accessor, contents in recorded[key].items():
+                    accessor.write(copies[key], {name: restored(each) for name, each in contents.items()})
             return copies.get(key, value)
 
         return [*map(restored, self.values)]
@@ -289,7 +289,7 @@ def _have_all_fields(kind: Any, models: Sequence[Any]) -> bool:
     return sizes == {len(kind.model_fields)} and kind.model_config.get("extra") != "allow"
 
 
-def _are_equal(first: object, second: object) -> bool:
+def are_equal(first: object, second: object) -> bool:
     """Compare two containers. Python compares only those of their items that are not the same object."""
     try:
         return first == second
@@ -347,8 +347,8 @@ def _role(kind: type, own: frozenset[str]) -> Literal["data", "object", "opaque"
 
 
 @lru_cache(maxsize=1_024)
-def _ways(kind: type) -> Sequence[_Items]:
-    """Return the ways in which the objects of a class contain others."""
+def _accessors(kind: type) -> Sequence[_Items]:
+    """Return the accessors for the contents of a class's objects."""
     if issubclass(kind, CALLABLES):
         return [_Items(bound_to)]
     if issubclass(kind, dict):

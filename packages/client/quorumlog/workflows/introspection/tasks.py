@@ -104,7 +104,6 @@ def context_of(task_or_timer: Any) -> Context:
 
 
 def is_in_as_completed(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether `asyncio.as_completed` waits for a task."""
     names = (getattr(callback, "__qualname__", "") for callback in _callbacks(task))
     return any(name.startswith(("as_completed.", "_AsCompletedIterator.")) for name in names)
 
@@ -151,8 +150,8 @@ def blocked_threads(wait: Callable[..., Any]) -> Threads:
     return found
 
 
-def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: Threads) -> str:
-    """Describe the first cleanup code of the user that is pending in a task; "" if there is none.
+def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: Threads) -> str | None:
+    """Describe the first cleanup code of the user that is pending in a task; None if there is none.
 
     Where the task is in the function `in_thread`, that includes the thread that waits on its `channel`.
     """
@@ -165,21 +164,21 @@ def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: 
         elif package_of(frame.f_globals.get("__name__")) not in _ENGINE:
             if cleanup := _pending_cleanup(frame):
                 return cleanup
-    return ""
+    return None
 
 
-def _pending_cleanup(frame: FrameType) -> str:
-    """Describe the code that would run if a waiting frame were cancelled; "" if there is none."""
+def _pending_cleanup(frame: FrameType) -> str | None:
+    """Describe the code that would run if a waiting frame were cancelled; None if there is none."""
     code = frame.f_code
     if not _has_handlers(code):
-        return ""
+        return None
     path = _path(code, frame.f_lasti)
     if not path:
         return f"a `try` or `with` in {code.co_qualname}, whose source is unavailable"
     for node, child in pairwise(path):
         if what := _cleanup(node, child, frame):
             return f"{what} in {code.co_qualname}"
-    return ""
+    return None
 
 
 def _has_handlers(code: CodeType) -> bool:
@@ -213,7 +212,7 @@ def _parse(filename: str) -> ast.Module:
         return ast.parse("")
 
 
-def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str:
+def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | None:
     """Describe what a statement runs when a cancellation leaves its part `child`."""
     if isinstance(node, ast.Try | ast.TryStar):
         if node.finalbody and child not in node.finalbody:
@@ -223,7 +222,7 @@ def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str:
     elif isinstance(node, ast.With | ast.AsyncWith):
         if not all(_exits_quietly(each.context_expr, frame) for each in node.items):
             return "the exit of a `with` block"
-    return ""
+    return None
 
 
 def _may_catch(exceptions: ast.expr | None, frame: FrameType) -> bool:

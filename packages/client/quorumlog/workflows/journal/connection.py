@@ -51,7 +51,7 @@ class Transport(Protocol):
 
 
 class HttpTransport:
-    """Heartbeats have their own connections and shorter timeouts, so that nothing delays them for long."""
+    """The transport over HTTP. Heartbeats have their own connections and shorter timeouts."""
 
     def __init__(
         self, urls: str | Sequence[str] | None, token: str | None, patience_s: float, tls: TlsFiles
@@ -135,19 +135,19 @@ class Connection:
         return len(self._queue) + len(self._in_flight)
 
     async def request(self, route: str, body: Mapping[str, Any]) -> Answer:
-        """Send a request of its own."""
+        """Send a request outside any batch."""
         text = json.dumps({"service": self._service, "process": self._worker, **body})
         return await self._post(route, text, body.get("gid", ""))
 
     async def heartbeat(self, body: Mapping[str, Any]) -> Answer:
-        """Renew the lease, and return the news. Raises Restored once, and then goes on as a new worker."""
+        """Renew the lease, and return the hints. Raises Restored once, and then goes on as a new worker."""
         try:
-            news = await self.request("poll", {**body, "cluster": self._cluster if self._has_lease else ""})
+            hints = await self.request("poll", {**body, "cluster": self._cluster if self._has_lease else ""})
         except Restored:
             self._worker, self._has_lease = _new_worker_id(), False
             raise
-        self._cluster, self._has_lease = news["cluster"], True
-        return news
+        self._cluster, self._has_lease = hints["cluster"], True
+        return hints
 
     def command(
         self, gid: str, command: Mapping[str, Any], *, is_read: bool = False

@@ -33,20 +33,18 @@ logger = logging.getLogger("quorumlog.workflows")
 
 
 class Reader(Protocol):
-    """Who gets the entries."""
-
     def receive(self, entries: Sequence[Entry]) -> None:
         """Take the next entries. This is called after each answer, also without any."""
 
     def abandon(self) -> None:
-        """The claim is over: another worker has the workflow, or it has ended."""
+        """Stop, because another worker has the workflow, or it has ended."""
 
     def halt(self, error: Halted) -> None:
-        """The coordinator has refused a request."""
+        """Halt, because the coordinator has refused a request."""
 
 
 class Journal:
-    """Has at most one command in flight, and retries it until it is answered."""
+    """A workflow's journal. It has at most one command in flight, and retries that until it is answered."""
 
     def __init__(self, connection: Connection, gid: str, claimed: Answer, reader: Reader) -> None:
         self.ended: Ended | None = None
@@ -79,7 +77,7 @@ class Journal:
 
     @property
     def is_written(self) -> bool:
-        """Like `is_idle`, but it may be fetching the entries of others, of which there may be no end."""
+        """Whether this worker's entries are stored and have come back, whatever others have added."""
         return not (self._entries or self._fields) and self._seen >= self._written
 
     @property

@@ -9,6 +9,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from ..._protocol.entries import ORIGINS_OF_CALLS, Entry
+from ..._protocol.redaction import redact
 from ..introspection.functions import look_up, names_in
 from ..serialization.arguments import workflow_of
 
@@ -46,10 +47,10 @@ def is_call_of_workflow(step: Entry) -> bool:
     return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
 
 
-def workflow_method(function: Callable[..., Any]) -> str:
-    """Return which method of a workflow or of a client a function is, such as "run"; "" if it is none."""
+def workflow_method(function: Callable[..., Any]) -> str | None:
+    """Return which method of a workflow or of a client a function is, such as "run"; None if it is none."""
     name, origin = identify(function)
-    return name.rpartition(".")[2] if origin in ORIGINS_OF_CALLS else ""
+    return name.rpartition(".")[2] if origin in ORIGINS_OF_CALLS else None
 
 
 def is_same_step(recorded: Entry, asked: Entry) -> bool:
@@ -68,8 +69,13 @@ def step_name(step: Entry) -> str:
     return urlsplit(step.name).path if step.type == "post" and step.origin != NAMED else step.name
 
 
+def describe_step(step: Entry) -> str:
+    """Return the id and the name of a step, for a message."""
+    return f"step {step.id}, {redact(step.name)}"
+
+
 def _is_same_function(recorded: str, asked: str) -> bool:
-    """A function may move to another module or class. It is another one only if the old one still exists."""
+    """Compare two origins. A function may have moved, unless the old one still exists."""
     if recorded == asked or NAMED in (recorded, asked):
         return True
     if recorded.startswith(_LAMBDA):

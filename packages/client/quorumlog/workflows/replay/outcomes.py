@@ -10,8 +10,6 @@ from ...errors import Stopped
 
 
 class Ended(NamedTuple):
-    """The final outcome of a workflow."""
-
     succeeded: bool
     text: str
     """The result as JSON, or the reason for the rollback."""
@@ -34,7 +32,7 @@ class Ended(NamedTuple):
 
 
 def entry_of(gid: str, ended: Ended) -> Entry:
-    """A workflow that an operator has stopped may have had effects, so it has failed and not refused."""
+    """Return the outcome of a step that awaited a workflow. A stopped one fails: it may have left work."""
     if ended.is_stopped:
         return Entry(**stopped_fields(Stopped(gid, ended.text)))
     kind: Kind = "done" if ended.succeeded else "refused"

@@ -43,17 +43,17 @@ class Effects(Protocol):
         """Do not retry a running step. With `interrupt`, also cancel its attempt."""
 
     def retry_now(self) -> None:
-        """An operator has asked for that."""
+        """End the backoff of all steps, at an operator's request."""
 
     def progressed(self) -> None:
-        """Entries have been handed over."""
+        """Note that entries have been handed over."""
 
 
 class Replay:
     """The state of one execution of a workflow's function, with respect to its journal."""
 
     def __init__(self, recorded: Sequence[Entry], effects: Effects) -> None:
-        """`recorded` is the journal as it was when this worker claimed the workflow."""
+        """Begin to replay `recorded`, the journal as it was when this worker claimed the workflow."""
         self.root = Scope("")
         self.operations: dict[str, Operation] = {}
         self.outcomes: dict[str, tuple[int, Entry]] = {}
@@ -171,7 +171,7 @@ class Replay:
         return gate[-1] if gate else None
 
     def _is_asked(self, entry: Entry) -> bool:
-        """Nothing waits for a call that the function has gone past, since a deploy may remove one."""
+        """Return whether the function has reached an entry, or has passed a call that a deploy removed."""
         if entry.id in self.operations or not (place := self.recorded.get(entry.id, entry).place):
             return entry.id in (self._closing if entry.kind == "closed" else self.operations)
         return place in self.operations or place in self._passed
@@ -222,7 +222,7 @@ class Replay:
         self.schedule()
 
     def _take_early(self, call: Operation) -> None:
-        """A call that is new, or comes before its turn, must not wait for the others at its place."""
+        """Give a call the entries that arrived before it. A new or early call does not wait for others."""
         self.calls += 1
         recorded = self.recorded.get(call.id)
         if recorded is None or self._position_after(recorded.seen) > self.position:
@@ -254,8 +254,8 @@ class Replay:
 
         A replay has its own pace, so a timeout of asyncio can expire although it did not in the first run.
         """
-        is_over = self.position >= self._recorded_length
-        if is_over or operation.scope.is_closed or operation.id in self._closures:
+        has_replayed = self.position >= self._recorded_length
+        if has_replayed or operation.scope.is_closed or operation.id in self._closures:
             return False
         self._deferred[task] = operation
         return True
@@ -422,7 +422,7 @@ class Replay:
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
-        """Some steps, and any after a closure, run only once the journal has their beginning."""
+        """Start a step, or first record its beginning if it needs that, as any does after a closure."""
         if operation.result.done():
             return
         if self._to_record or self._given_up_locks:
@@ -493,11 +493,11 @@ class Replay:
         self._resolve(operation, operation.twin or entry)
 
     def _end_waits(self) -> None:
-        """A wait ends with its event or message, or with its timer: whichever is first in the journal."""
+        """End each wait whose event, message or timer has arrived. The first in the journal wins."""
         for wait in [*self._waits.values()]:
             timer, fired = wait.entry.timer, self._fired.get(wait.entry.timer)
-            is_over = wait.result.done() or wait.id in self._closures
-            data = None if is_over else self.inbox.take(wait.entry, before=fired)
+            has_ended = wait.result.done() or wait.id in self._closures
+            data = None if has_ended else self.inbox.take(wait.entry, before=fired)
             if data is not None:
                 self._resolve(wait, Entry("done", data=f"[{data}]"))
                 if timer and fired is None:

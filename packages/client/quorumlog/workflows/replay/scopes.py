@@ -1,4 +1,4 @@
-"""What a workflow's function has asked for, and the scopes that end concurrent branches together."""
+"""The operations that a workflow's function has requested, and the scopes of concurrent branches."""
 
 from __future__ import annotations
 

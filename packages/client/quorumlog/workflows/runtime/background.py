@@ -13,41 +13,41 @@ from weakref import WeakMethod
 
 from ...loops import start_loop
 from .completion_order import CLOCK
-from .thread_pool import may_wait_for
+from .environment import may_wait_for
 from .workflow_threads import current_channel
 
 Result = TypeVar("Result")
 
 
-_FORGETTERS: Final[set[WeakMethod[Callable[[], None]]]] = set()
+_FORK_CALLBACKS: Final[set[WeakMethod[Callable[[], None]]]] = set()
 
 
-def after_fork(forget: Callable[[], None]) -> None:
-    """Call the method `forget` in each forked child, which inherits none of this process's threads.
+def after_fork(callback: Callable[[], None]) -> None:
+    """Call the method `callback` in each forked child, which inherits none of this process's threads.
 
     This does not keep its object alive: a program may create a client for each request.
     """
-    _FORGETTERS.add(WeakMethod(forget, _FORGETTERS.discard))
+    _FORK_CALLBACKS.add(WeakMethod(callback, _FORK_CALLBACKS.discard))
 
 
-def _forget_all() -> None:
-    for reference in [*_FORGETTERS]:
-        if forget := reference():
-            forget()
+def _run_fork_callbacks() -> None:
+    for reference in [*_FORK_CALLBACKS]:
+        if callback := reference():
+            callback()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_forget_all)
+    os.register_at_fork(after_in_child=_run_fork_callbacks)
 
 
 class _Loop:
     """The event loop of all blocking workers in this process. Its thread lives as long as the process."""
 
     def __init__(self) -> None:
-        self._forget()
-        after_fork(self._forget)
+        self._reset()
+        after_fork(self._reset)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._lock = Lock()
 
@@ -69,7 +69,7 @@ def begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
 def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False) -> Result:
     """Run a request on the event loop, and block until its result is there.
 
-    That of a workflow function is awaited by the function's own task, like that of an async function.
+    If the caller is a workflow function, its own task awaits the request, as for an async function.
     """
     if channel := current_channel():
         return channel.wait(request)

@@ -21,10 +21,8 @@ _TICKS: Final = count(1)
 
 
 class LogicalClock:
-    """The logical clock of one branch."""
-
     def __init__(self, changed: asyncio.Event, parent: LogicalClock | None) -> None:
-        """It sets `changed` whenever its `earliest_end` may have changed."""
+        """Create a clock that sets `changed` whenever its `earliest_end` may have changed."""
         self.time = 0
         """When the branch was last woken; 0 if it has not waited yet."""
         self.has_ended = False
@@ -132,5 +130,5 @@ class CompletionQueue:
         return heapq.heappop(self._ended)[1]
 
     def _may_end_before(self, time: int) -> bool:
-        """A branch that has not waited yet has no place in the journal, so it counts only once it ends."""
+        """Return whether a running branch may end before `time`. One that has never waited does not count."""
         return any(0 < clock.earliest_end < time for clock in self.clocks if not clock.has_ended)

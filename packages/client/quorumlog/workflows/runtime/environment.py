@@ -1,20 +1,44 @@
-"""The real environment of a worker: the wall clock, threads and other services."""
+"""The real environment of a worker: the wall clock, threads and other services.
+
+Step functions may block, so they run in a thread pool. Only a limited number run concurrently. But a step may
+wait for other steps, by running a child workflow or calling a service that does. So a waiting step gives up
+its slot, and the pool cannot deadlock.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future
-from typing import Any, TypeVar
+from concurrent.futures import CancelledError, Future
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar, copy_context
+from queue import Empty, SimpleQueue
+from threading import Lock, Thread, local
+from typing import Any, Final, TypeVar
 
 from ..._protocol.signing import Keys
+from ...databases import scopes
+from ...databases.scopes import close_connections, current_application
 from ...http import Reply
 from ...nodes import Nodes
-from .thread_pool import StepThreads
+from ..execution.attempts import Attempts
+from ..execution.state import CALLER
+from ..signals import Gone
 
 Result = TypeVar("Result")
+
+AT_ONCE_MAX: Final = 32
+"""Concurrent steps. Most need a database connection, and databases limit those."""
+STEP_S: Final = 5.0
+"""A step that takes longer is assumed to be waiting, and gives up its slot."""
+IDLE_S: Final = 10.0
+"""How long an idle thread lives."""
+
+REMEMBERED_WORKFLOWS_MAX: Final = 10_000
+"""Workflows whose application is remembered. That matters only in a process with several applications."""
 
 
 class RealEnvironment:
@@ -54,3 +78,175 @@ class RealEnvironment:
 
     async def close(self) -> None:
         await self._nodes.close()
+
+
+class StepThreads:
+    """Runs the blocking step functions of one worker."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(AT_ONCE_MAX)
+        self._is_closed = False
+        self._idle: list[SimpleQueue[Callable[[], None]]] = []
+        """The queues of idle threads. Threads are reused because Django, for one, keeps a connection in
+        each."""
+
+    def close(self) -> None:
+        """Start no further function."""
+        self._is_closed = True
+        self._slots.release()  # wakes the waiters, one after the other
+
+    async def call(self, function: Callable[[], Result]) -> Result:
+        """Run a function in a thread, and return its result. Raises Gone if the pool closes before it starts.
+
+        A cancellation waits for the function and returns its result: a thread cannot be interrupted, and a
+        compensation must not overtake it. A second cancellation abandons it.
+        """
+        with _untimed() if self._slots.locked() else nullcontext():
+            await self._slots.acquire()
+        if self._is_closed:
+            self._slots.release()
+            raise Gone
+        step = _Step(self._slots.release)
+        too_long = asyncio.get_running_loop().call_later(STEP_S, step.release_slot)
+        try:
+            ended = asyncio.wrap_future(self._begin(step, function))
+            try:
+                return await asyncio.shield(ended)
+            except asyncio.CancelledError:
+                step.cancel()
+                await asyncio.wait([ended])
+                return ended.result()
+            finally:
+                ended.cancel()  # this loop may be closed before the function ends
+        finally:
+            too_long.cancel()
+            step.release_slot()
+
+    def _begin(self, step: _Step, function: Callable[[], Result]) -> Future[Result]:
+        ended: Future[Result] = Future()
+        ended.set_running_or_notify_cancel()
+        context = copy_context()
+
+        def run() -> None:
+            _THREAD.step = step
+            try:
+                ended.set_result(context.run(_call, function))
+            except BaseException as error:
+                if not isinstance(error, Exception) or isinstance(error, StopIteration | CancelledError):
+                    # It would end the event loop, or a coroutine there.
+                    error = RuntimeError(f"a step has raised {type(error).__name__}: {error}")
+                ended.set_exception(error)
+
+        try:
+            work = self._idle.pop()
+        except IndexError:
+            work = SimpleQueue()
+            # A program may end while steps run. The next worker retries them.
+            Thread(target=self._work, args=[work], daemon=True, name="step").start()
+        work.put(run)
+        return ended
+
+    def _work(self, work: SimpleQueue[Callable[[], None]]) -> None:
+        while True:
+            try:
+                work.get(timeout=IDLE_S)()
+                self._idle.append(work)
+            except Empty:
+                try:
+                    self._idle.remove(work)
+                except ValueError:  # a caller has just taken this thread
+                    continue
+                close_connections()
+                return
+
+
+def _call(function: Callable[[], Result]) -> Result:
+    with request_scope():
+        return function()
+
+
+def _untimed() -> AbstractContextManager[None]:
+    """Keep the wait for a thread from counting against the timeout of a step."""
+    caller = CALLER.get()
+    return caller.timeout.suspended() if isinstance(caller, Attempts) and caller.timeout else nullcontext()
+
+
+class _Step:
+    """A step whose function runs in a thread."""
+
+    def __init__(self, release_slot: Callable[[], None]) -> None:
+        self._release_slot = release_slot
+        self._loop = asyncio.get_running_loop()
+        self._awaited: set[Future[Any]] = set()
+        self._is_cancelled = False
+
+    def release_slot(self) -> None:
+        leave, self._release_slot = self._release_slot, lambda: None
+        leave()
+
+    def waits_for(self, future: Future[Any]) -> None:
+        self._loop.call_soon_threadsafe(self.release_slot)
+        self._awaited.add(future)
+        future.add_done_callback(self._awaited.discard)
+        if self._is_cancelled:
+            future.cancel()
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        for future in tuple(self._awaited):
+            future.cancel()
+
+
+class _ThreadState(local):
+    step: _Step | None = None
+
+
+_THREAD: Final = _ThreadState()
+
+
+def may_wait_for(future: Future[Result]) -> Future[Result]:
+    """Return `future`, and tie it to the step that runs in this thread, if any.
+
+    That step gives up its slot, and cancelling it cancels the future.
+    """
+    if _THREAD.step is not None:
+        _THREAD.step.waits_for(future)
+    return future
+
+
+class Applications:
+    """Remembers which Flask application has started a workflow. It keeps nothing of the request."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._by_gid: OrderedDict[str, Any] = OrderedDict()
+        self._first: Any = None
+        self._has_several = False
+
+    def note(self, gid: str = "") -> None:
+        """Note the current application, if there is one, and that it starts the workflow `gid`."""
+        if (application := current_application()) is None:
+            return
+        with self._lock:
+            if self._first is None:
+                self._first = application
+            self._has_several |= application is not self._first
+            self._by_gid[gid] = application
+            if len(self._by_gid) > REMEMBERED_WORKFLOWS_MAX:
+                self._by_gid.popitem(last=False)
+
+    def of(self, gid: str) -> Any:
+        """Return a workflow's application, or None. One that was started elsewhere gets the only one."""
+        return self._by_gid.get(gid, None if self._has_several else self._first)
+
+
+APPLICATIONS: Final[ContextVar[Applications | None]] = ContextVar("applications", default=None)
+"""Those of the current worker, unless it was opened in an application context: then that one counts."""
+
+
+def request_scope() -> AbstractContextManager[None]:
+    """Run a block with usable connections of Django, and in a new context of the workflow's application."""
+    applications, caller = APPLICATIONS.get(), CALLER.get()
+    if applications is None or caller is None:
+        return scopes.request_scope()
+    return scopes.request_scope(applications.of(caller.execution.gid))

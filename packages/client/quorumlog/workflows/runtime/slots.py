@@ -40,20 +40,20 @@ class Slots:
         """The workflows that wait for others. One may wait for several."""
         self._awaited: Counter[str] = Counter()
         """The workflows that they wait for."""
-        self._line: dict[str, asyncio.Event] = {}
-        self._awaited_line: dict[str, asyncio.Event] = {}
+        self._queue: dict[str, asyncio.Event] = {}
+        self._awaited_queue: dict[str, asyncio.Event] = {}
 
     @property
-    def first_in_line(self) -> str:
+    def next_in_queue(self) -> str:
         """The workflow that gets the next slot; "" if none waits for one."""
-        return next(iter(self._awaited_line or self._line), "")
+        return next(iter(self._awaited_queue or self._queue), "")
 
     @asynccontextmanager
     async def one(self, gid: str) -> AsyncIterator[None]:
         """Wait for a slot, and hold it while the workflow `gid` runs in this task."""
         turn = asyncio.Event()
-        line = self._awaited_line if gid in self._awaited else self._line
-        line[gid] = turn
+        queue = self._awaited_queue if gid in self._awaited else self._queue
+        queue[gid] = turn
         self._advance()
         try:
             await turn.wait()
@@ -61,8 +61,8 @@ class Slots:
             _IS_TRANSACTION.set(False)  # the context was copied from whoever started it
             yield
         finally:
-            self._line.pop(gid, None)
-            self._awaited_line.pop(gid, None)
+            self._queue.pop(gid, None)
+            self._awaited_queue.pop(gid, None)
             self._free += turn.is_set()
             self._advance()
 
@@ -79,20 +79,20 @@ class Slots:
             yield
             return
         with _counted(self._waiting, waiting), _counted(self._awaited, gid):
-            if gid in self._line:
-                self._awaited_line[gid] = self._line.pop(gid)
+            if gid in self._queue:
+                self._awaited_queue[gid] = self._queue.pop(gid)
             self._advance()
             yield
 
     def _advance(self) -> None:
-        while self._awaited_line and self._free + len(self._waiting) > 0:
-            self._admit_first(self._awaited_line)
-        while self._line and self._free > 0:
-            self._admit_first(self._line)
+        while self._awaited_queue and self._free + len(self._waiting) > 0:
+            self._admit_first(self._awaited_queue)
+        while self._queue and self._free > 0:
+            self._admit_first(self._queue)
 
-    def _admit_first(self, line: dict[str, asyncio.Event]) -> None:
+    def _admit_first(self, queue: dict[str, asyncio.Event]) -> None:
         self._free -= 1
-        line.pop(next(iter(line))).set()
+        queue.pop(next(iter(queue))).set()
 
 
 @contextmanager

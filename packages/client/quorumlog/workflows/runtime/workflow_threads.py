@@ -48,16 +48,16 @@ class Channel:
         message.set_result(ThreadMessage(waits_for, answer, copy_context(), self._next))
 
 
-class _Here(local):
+class _ThreadState(local):
     channel: Channel | None = None
 
 
-_HERE: Final = _Here()
+_THREAD: Final = _ThreadState()
 
 
 def current_channel() -> Channel | None:
     """Return the channel of the current thread, if that runs a workflow function."""
-    return _HERE.channel
+    return _THREAD.channel
 
 
 class _Mirror:
@@ -86,7 +86,7 @@ async def in_thread(
     channel, mirror = Channel(first), _Mirror()
 
     def run() -> None:
-        _HERE.channel = channel
+        _THREAD.channel = channel
         ended: Future[Result] = Future()
         try:
             ended.set_result(function(channel))

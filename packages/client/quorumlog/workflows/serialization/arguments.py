@@ -1,13 +1,27 @@
-"""Encodes the arguments and results of workflows and steps, by the annotations of their functions."""
+"""Encodes the arguments and results of workflows and steps, by the annotations of their functions.
+
+Arguments also have a *canonical form*: one JSON form for all the ways to write equal ones. Two starts are the
+same if their function gets equal arguments. Tombstones and barriers have only hashes to compare, so they keep
+the hash of this form beside that of the arguments as written (ADR 0048). It leaves out parameters and fields
+that have their defaults, and writes equal numbers and instants alike.
+
+An argument gets a canonical form only if that decodes to an equal value. Hashes of it are stored for months,
+so the rules are fixed.
+"""
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Decimal
 from functools import partial
 from itertools import chain, repeat
-from typing import Any
+from types import FunctionType
+from typing import Any, Final, Literal, NamedTuple, get_origin
 
 from ..._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
 from ..._protocol.payload_digests import is_left_out, payload_digest
@@ -17,6 +31,7 @@ from ...values import (
     check_models,
     from_stored,
     has_model,
+    is_model,
     join_stored,
     parameter_types,
     parameters_of,
@@ -26,7 +41,14 @@ from ...values import (
     to_json,
     to_stored,
 )
-from .canonical import Argument, canonical_call
+from ...values.parts import field_names
+from ..introspection.functions import uses_only_literals
+
+_CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
+_EXPONENT_MAX: Final = 30
+"""A Decimal with a larger exponent is not written out in full."""
+
+_to_json: Final = partial(to_json, what="an argument of a workflow")
 
 
 def check_name(name: object, what: str, characters_max: int = EVENT_NAME_CHARACTERS_MAX) -> None:
@@ -81,11 +103,6 @@ def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
     """
     own = parameter_types(undo).get("result", Any)
     return of_step if own is Any and not has_model(of_step) else own
-
-
-def decode_result(text: str, annotation: Any) -> Any:
-    """Return a stored result. None is possible whatever the annotation says. Raises InvalidValue."""
-    return from_stored(text, annotation)
 
 
 def encode_progress(value: Any) -> str:
@@ -214,14 +231,148 @@ def _map_arguments(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Call `convert(value, position or keyword, parameter's name, annotation)` for each argument."""
     types, parameters = parameter_types(function), parameters_of(function)
-    names: Iterable[str] = chain(parameters.positional[1:], repeat(parameters.more_positional))
+    names: Iterable[str] = chain(parameters.positional[1:], repeat(parameters.var_positional))
     return (
         [
             convert(value, str(position), name, types.get(name, Any))
             for position, (value, name) in enumerate(zip(args, names, strict=False))
         ],
         {
-            name: convert(value, name, name, types.get(name, types.get(parameters.more_named, Any)))
+            name: convert(value, name, name, types.get(name, types.get(parameters.var_keyword, Any)))
             for name, value in kwargs.items()
         },
     )
+
+
+class Argument(NamedTuple):
+    """An argument as the function gets it, and in its canonical form."""
+
+    value: Any
+    form: Any
+
+    @classmethod
+    def of(cls, written: Any, decode: Callable[[Any], Any]) -> Argument:
+        """Return the argument for parsed JSON, which `decode` converts by the parameter's annotation."""
+        value = decode(written)
+        for keeps_tags in (False, True):
+            with suppress(Exception):  # a validator, a serializer or a comparison may raise anything
+                form = _Writer(keeps_tags).write(value)
+                if form == written or decode(_Writer(keeps_tags, keeps_generated=True).write(value)) == value:
+                    return cls(value, form)
+        return cls(value, written)
+
+
+def canonical_call(
+    function: Callable[..., Any], args: Sequence[Argument], kwargs: Mapping[str, Argument]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return positional and named forms. Optional parameters are named, since a deploy may insert others."""
+    signature = signature_of(function)
+    positional: list[Any] = []
+    named: dict[str, Any] = {}
+    for name, argument in signature.bind(None, *args, **kwargs).arguments.items():
+        parameter = signature.parameters[name]
+        if argument is None:  # the `Run`
+            continue
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            positional += [each.form for each in argument if each is not None]
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            named |= {key: each.form for key, each in argument.items()}
+        elif parameter.default is parameter.empty and parameter.kind is not parameter.KEYWORD_ONLY:
+            positional.append(argument.form)
+        elif argument.value != parameter.default:
+            named[name] = argument.form
+    return positional, named
+
+
+class _Writer(NamedTuple):
+    keeps_tags: bool
+    """Whether fields of a `Literal` type stay. They may be all that tells the classes of a union apart."""
+    keeps_generated: bool = False
+    """Whether uncompared fields with a factory stay. Decoding would call it, and it may be a counter."""
+
+    def write(self, value: Any) -> Any:
+        if value is None or type(value) in (str, int, bool):
+            return value
+        return json.loads(_to_json(self._reduce(value)))
+
+    def _reduce(self, value: Any) -> Any:
+        kind: type = type(value)
+        match value:
+            case None | str() | int():
+                return value
+            case float() if value.is_integer():
+                return int(value)
+            case Decimal() if abs(value.adjusted()) <= _EXPONENT_MAX:
+                return f"{value.normalize():f}"
+            case datetime() if value.tzinfo:
+                return value.astimezone(UTC)
+            case Mapping():
+                return {key: self._reduce(item) for key, item in value.items()}
+            case set() | frozenset():
+                return sorted(map(self._reduce, value), key=_to_json)
+            case list() | tuple():
+                items, names = [*value], field_names(kind)
+                while names and items and _has_default(value, names[len(items) - 1]):
+                    items.pop()
+                return [*map(self._reduce, items)]
+        if getattr(value, "__pydantic_root_model__", False):
+            return self._reduce(value.root)
+        if not (is_model(value) or dataclasses.is_dataclass(value)):
+            return value
+        fields = {name: getattr(value, name) for name in field_names(kind) if self._keeps(value, name)}
+        form = self._reduce(fields | (getattr(value, "__pydantic_extra__", None) or {}))
+        return form | _generated_fields(value) if self.keeps_generated else form
+
+    def _keeps(self, value: Any, name: str) -> bool:
+        field = _field(value, name)
+        if not getattr(field, "compare", True):  # a required one stays, since the form must decode
+            return field.default is field.default_factory is dataclasses.MISSING
+        if self.keeps_tags:
+            annotation = field.annotation if is_model(value) else parameter_types(value.__init__).get(name)
+            if get_origin(annotation) is Literal:
+                return True
+        return not _has_default(value, name)
+
+
+def _generated_fields(value: Any) -> dict[str, Any]:
+    """Return the uncompared fields with a factory. They are not reduced, so they decode as they did."""
+    kind: type = type(value)
+    found = {}
+    for name in field_names(kind):
+        field = _field(value, name)
+        factory = field.default_factory
+        if not (getattr(field, "compare", True) or factory is dataclasses.MISSING or _is_constant(factory)):
+            _check_ignored(value, name)
+            found[name] = getattr(value, name)
+    return found
+
+
+def _check_ignored(value: Any, name: str) -> None:
+    """Raise ValueError if a class's own `__eq__` compares a field despite `compare=False`."""
+    other = copy.copy(value)
+    object.__setattr__(other, name, object())
+    if other != value:
+        raise ValueError(f"the field {name} is compared")
+
+
+def _field(value: Any, name: str) -> Any:
+    return getattr(type(value), "__pydantic_fields__", {}).get(name) or value.__dataclass_fields__[name]
+
+
+def _has_default(value: Any, name: str) -> bool:
+    """Return whether a field has a constant default. A factory such as `date.today` gives none."""
+    kind, item = type(value), getattr(value, name)
+    if isinstance(value, tuple):
+        return bool(item == kind._field_defaults.get(name, dataclasses.MISSING))
+    field = _field(value, name)
+    factory = field.default_factory
+    if factory is type(item) and (names := field_names(field.default_factory)):
+        return all(_has_default(item, each) for each in names)
+    return bool(item == (factory() if _is_constant(factory) else field.default))
+
+
+def _is_constant(factory: object) -> bool:
+    """Return whether a factory is like `list` or `lambda: ["mail"]`, which can read and change nothing."""
+    if isinstance(factory, FunctionType):
+        return uses_only_literals(factory)
+    return (get_origin(factory) or factory) in _CONSTANT_FACTORIES

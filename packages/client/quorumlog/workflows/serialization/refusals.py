@@ -152,7 +152,6 @@ def failure_fields(error: Exception) -> dict[str, Any]:
 
 
 def decode_failure(entry: Entry) -> StepFailed:
-    """Return the exception of a step that has failed."""
     name = entry.error.partition(":")[2].rpartition(".")[2]
     failure = StepFailed(entry.name, entry.attempts, f"{name}: {entry.data}" if entry.data else name)
     failure.__cause__ = _restore(look_up(entry.error), entry.data) or Exception(failure.cause)

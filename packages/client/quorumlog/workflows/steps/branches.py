@@ -1,4 +1,9 @@
-"""A branch of a workflow: the sequence of steps in one task, and their ids."""
+"""Assigns ids to the steps of a workflow, so that a replay finds each in the journal.
+
+A *branch* is a sequence of steps in one task: the workflow function, a function of `run.gather`, or a task
+that the user has created. Steps are numbered within their branch, such as 02, or 03.01 for the first step of
+the branch 03. So ids do not depend on how concurrent tasks interleave.
+"""
 
 from __future__ import annotations
 
@@ -45,17 +50,17 @@ class Branch:
         self._children: Counter[str] = Counter()
         self._calls: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
-        self._around: Branch | None = None
-        """For a task of the user: the sequence from which it has taken its id."""
+        self._enclosing: Branch | None = None
+        """For a task of the user: the branch from which it has taken its id."""
         self._coroutine: CoroutineType[Any, Any, Any] | None = None
         self._is_merged = False
-        """`asyncio.wait_for` has a task of its own only in Python 3.11. To follow a journal of that version,
-        a later one counts on its own while this coroutine runs. In the opposite case, the task is merged
-        with the sequence around it."""
+        """These two let a journal move between versions of Python, since `asyncio.wait_for` creates a task
+        only in 3.11. A later version emulates that task while `_coroutine` runs. Python 3.11 merges the task
+        into the enclosing branch if a later version has written the journal."""
         origin = parent._current()[0] if parent else None
         self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
         self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
-        """Where the branches around this one go on."""
+        """The next step of each enclosing branch."""
 
     @property
     def can_call(self) -> bool:
@@ -74,8 +79,8 @@ class Branch:
         """The `Entry.place` of a call that the current task makes now."""
         return self._current()[0].peek()
 
-    def next_id(self, is_own: Callable[[Entry], bool] | None = None) -> str:
-        """Return the id of the next step. `is_own` recognizes its first entry in the journal.
+    def next_id(self, matches: Callable[[Entry], bool] | None = None) -> str:
+        """Return the id of the next step. `matches` recognizes its first entry in the journal.
 
         A task of the user, as `asyncio.gather` creates them, takes one id from the branch that has created
         it. Its further steps count on their own, so their ids do not depend on how the tasks interleave.
@@ -86,7 +91,7 @@ class Branch:
         if is_new_task:
             if is_in_as_completed(asyncio.current_task()):
                 self.execution.replay_risk = "asyncio.as_completed may start its tasks in another order"
-            step_id = replay.id_for_task(step_id, is_own)
+            step_id = replay.id_for_task(step_id, matches)
             self._begin_task(step_id)
         elif replay.recorded and not WAIT_FOR_HAS_TASK and replay.has(f"{step_id}-01"):
             # Python 3.11 has run this step in the task of `wait_for`.
@@ -106,7 +111,7 @@ class Branch:
             is_past = replay.is_past(entry.name, branch._next_place, branch._outer, self.scope)
             if is_past or replay.calls >= CALLS_MAX:
                 return None
-        if execution.is_over or (execution.has_ended and call_id not in replay.recorded):
+        if execution.is_terminated or (execution.has_ended and call_id not in replay.recorded):
             return None
         return Operation(
             entry._replace(id=call_id, place=branch.peek(), patches=self.patches), self.scope, work
@@ -130,7 +135,8 @@ class Branch:
         return " ".join(name if own.get(name) else ELSEWHERE + name for name in taken)
 
     def note_child(self, gid: str) -> Entry:
-        """Implements `context.Caller`. A task that begins by awaiting a child derives its ids from that.
+        """Return the entry for the wait for a child. A task that begins with it derives its ids from the
+        child's.
 
         An unrecorded call does not say when its child has ended, so ids that are taken afterwards would vary.
         """
@@ -143,36 +149,36 @@ class Branch:
         return entry
 
     def _current(self) -> tuple[Branch, bool]:
-        """Return the sequence of ids that the current task uses, and whether it is still another task's."""
-        owner, inherited = _OF_TASK.get()
+        """Return the branch of the current task, and whether that task is new and has none of its own yet."""
+        owner, inherited = _TASK_BRANCH.get()
         branch = inherited if owner is self and inherited is not None else self
         task = asyncio.current_task()
-        while (around := branch._around) is not None and branch._has_left_wait_for():
-            branch = around
+        while (enclosing := branch._enclosing) is not None and branch._has_left_wait_for():
+            branch = enclosing
         is_new_task = task is not branch._task and not self.execution.legacy.has_run
-        if around is not None and not is_new_task and branch._had_no_task(around):
-            return around, False
+        if enclosing is not None and not is_new_task and branch._merges_with(enclosing):
+            return enclosing, False
         return branch, is_new_task
 
     def _has_left_wait_for(self) -> bool:
         return self._coroutine is not None and has_ended(self._coroutine)
 
-    def _had_no_task(self, around: Branch) -> bool:
+    def _merges_with(self, enclosing: Branch) -> bool:
         """Return whether this is the task of `wait_for`, and a later Python has recorded its steps."""
         replay = self.execution.replay
         if (
             WAIT_FOR_HAS_TASK
             and not self._count
-            and replay.has(around.peek())
+            and replay.has(enclosing.peek())
             and not replay.has(self.peek())
         ):
-            self._is_merged |= is_in_wait_for(self._task, around._task)
+            self._is_merged |= is_in_wait_for(self._task, enclosing._task)
         return self._is_merged
 
     def _begin_task(self, name: str) -> Branch:
         own = Branch(self.execution, self.scope, f"{name}-", self)
-        own._task, own._around = asyncio.current_task(), self._current()[0]
-        _OF_TASK.set((self, own))
+        own._task, own._enclosing = asyncio.current_task(), self._current()[0]
+        _TASK_BRANCH.set((self, own))
         return own
 
     async def run(self, function: Callable[[], Awaitable[Result]]) -> Result:
@@ -182,26 +188,25 @@ class Branch:
         try:
             result = await function()
         except Continued:
-            self._check_end("it continues as new")
+            self._check_no_step_left("it continues as new")
             raise
         except Exception as error:
             text = "" if self.execution.hides_values else f": {error}"
-            self._check_end(f"its function raises {type(error).__name__}{text}")
+            self._check_no_step_left(f"its function raises {type(error).__name__}{text}")
             raise
         finally:
             self._task = None  # its context refers to this branch
-        self._check_end("its function returns")
+        self._check_no_step_left("its function returns")
         return result
 
-    def _check_end(self, instead: str) -> None:
-        if not self.execution.is_over:
+    def _check_no_step_left(self, instead: str) -> None:
+        if not self.execution.is_terminated:
             try:
                 self.execution.replay.check_unused(self.peek(), instead)
             except Halted as error:
                 self.execution.fail(error)
 
     async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
-        """Implements `context.Caller`."""
         self.execution.awaited_children += 1
         self.execution.progressed()
         try:
@@ -210,5 +215,7 @@ class Branch:
             self.execution.awaited_children -= 1
 
 
-_OF_TASK: Final[ContextVar[tuple[Branch | None, Branch | None]]] = ContextVar("branch", default=(None, None))
+_TASK_BRANCH: Final[ContextVar[tuple[Branch | None, Branch | None]]] = ContextVar(
+    "branch", default=(None, None)
+)
 """For a task of the user: the branch whose `Run` it uses, and its own sequence of ids."""

@@ -24,7 +24,7 @@ class Jobs:
     """Tracks the jobs that are submitted during a `with` block, also by the tasks that it creates."""
 
     def __init__(self, step: Callable[..., Any] | None) -> None:
-        """If the block is in the coroutine function `step`, a cancellation lets it have a job's result."""
+        """Create a tracker. If the block is in the coroutine `step`, its cancellation waits for a job."""
         self._step = step
         self._task: asyncio.Task[Any] | None = None
         self._jobs: dict[Future[Any], asyncio.Future[Any]] = {}
@@ -112,7 +112,7 @@ class _Recorder(Executor):
 
 
 class _Deferring(asyncio.Future[Any]):
-    """Has the outcome of another future. If `defer` returns true, a cancellation does not reach that."""
+    """A proxy for another future. It passes a cancellation on unless `defer` returns true."""
 
     def __init__(self, inner: asyncio.Future[Any], defer: Callable[[asyncio.Future[Any]], bool]) -> None:
         super().__init__(loop=inner.get_loop())

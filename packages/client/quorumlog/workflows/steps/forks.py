@@ -27,7 +27,7 @@ class Fork(Generic[Result]):
         functions: Sequence[Function],
         call: Callable[[Function, Branch], Awaitable[Result]],
     ) -> None:
-        """`call` runs one of the user's `functions` in its branch."""
+        """Start a branch for each of the user's `functions`, through `call`."""
         execution = self._execution = parent.execution
         ids = [parent.next_id() for _ in functions]
         try:
@@ -50,7 +50,7 @@ class Fork(Generic[Result]):
         try:
             return await branch.run(lambda: function(branch))
         except (Exception, BaseExceptionGroup):
-            if not self._execution.is_over:
+            if not self._execution.is_terminated:
                 self._execution.replay.close(self._scope, index)
             raise
         finally:
@@ -58,7 +58,7 @@ class Fork(Generic[Result]):
 
     def leave(self) -> None:
         """Let the branches execute no further step. Steps that are running finish."""
-        if not (self._scope.is_left or self._execution.is_over):
+        if not (self._scope.is_left or self._execution.is_terminated):
             self._scope.is_left = True
             self._execution.replay.close(self._scope)
 
@@ -95,14 +95,14 @@ class Fork(Generic[Result]):
 
 
 class Race(AsyncGenerator[tuple[int, Result], None]):
-    """What `Run.as_finished` returns: like an async generator, but it notices when its loop is left."""
+    """The result of `Run.as_finished`: an async generator that notices when its loop is left."""
 
     def __init__(
         self,
         start: Callable[[], Fork[Result]] | None,
         next_index: Callable[[Fork[Result], set[int]], Awaitable[int]],
     ) -> None:
-        """`start` is None if there are no branches. `next_index` picks the next to finish."""
+        """Create a race. `start` is None if there are no branches. `next_index` picks the next to finish."""
         self._start = start
         self._next_index = next_index
         self._fork: Fork[Result] | None = None
@@ -162,7 +162,7 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
 
 
 class _Loop(AsyncIterator[tuple[int, Result]]):
-    """Only the `async for` statement refers to this, so it is finalized as soon as that ends in any way."""
+    """The iterator of a `Race`. Only `async for` refers to it, so it is finalized as soon as that ends."""
 
     def __init__(self, race: Race[Result]) -> None:
         self._race = race

@@ -22,7 +22,16 @@ from ...databases import Source, use
 from ...errors import Refused, UnclearAnswer
 from ...http import NO_ANSWER_IN_TIME
 from ...nodes import content_of, message_of
-from ...values import UNKNOWN, InvalidValue, NotStorable, from_json, parameters_of, signature_of, to_stored
+from ...values import (
+    UNKNOWN,
+    InvalidValue,
+    NotStorable,
+    from_json,
+    from_stored,
+    parameters_of,
+    signature_of,
+    to_stored,
+)
 from ..determinism.mutations import MutationWatch
 from ..execution.execution import Execution
 from ..introspection.shared_state import SharedObjects, other_roots, shared_among
@@ -32,7 +41,7 @@ from ..options import StepOptions
 from ..replay.identity import NAMED, identify, workflow_method
 from ..replay.scopes import Work
 from ..runtime.slots import transaction
-from ..serialization.arguments import decode_result, step_result_type, undo_result_type, workflow_of
+from ..serialization.arguments import step_result_type, undo_result_type, workflow_of
 from .executors import Jobs, wait_for_jobs
 
 KIND: Final = "workflow"
@@ -92,7 +101,7 @@ class Step(NamedTuple):
         undo: Callable[..., Any] | None,
         call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
     ) -> tuple[Entry, Work]:
-        """`call(function, barrier, returns)` invokes the function or its compensation."""
+        """Describe a step that calls user code, through `call(function, barrier, returns)`."""
         options, returns = self.options, step_result_type(function)
         bind = partial if kind == "step" else _after_handle
         entry = Entry(
@@ -118,7 +127,7 @@ class Step(NamedTuple):
                 keywords: dict[str, Any] = {"reason": reason} if _wants_reason(undo) else {}
                 if wants_result(undo):
                     result = data if is_done else late_result
-                    keywords["result"] = decode_result(result, undo_result_type(undo, returns))
+                    keywords["result"] = from_stored(result, undo_result_type(undo, returns))
                 return keywords
 
             def in_transaction(handle: Any) -> Any:
@@ -150,7 +159,7 @@ class Step(NamedTuple):
                 return await call(apply)
 
     def of_post(self, url: str, content: str, undo: str, returns: Any) -> tuple[Entry, Work]:
-        """The HTTP client applies the timeout, also to the compensation."""
+        """Describe a call of a service. The HTTP client applies the timeout, also to the compensation."""
         timeout_s, retry, name = self.options
         assert timeout_s is not None
         identity = (name, NAMED) if name else (_without_query(url), "")
@@ -218,13 +227,13 @@ def wants_result(undo: Callable[..., object]) -> bool:
 
 
 def _wants_reason(undo: Callable[..., object]) -> bool:
-    """A `reason` with a default is the program's own, such as one that a `partial` has bound."""
+    """Return whether an undo takes `reason`. One with a default is the program's own parameter."""
     found = signature_of(undo).parameters.get("reason")
     return found is not None and found.kind is found.KEYWORD_ONLY and found.default is found.empty
 
 
 def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
-    """Like `partial`, but the first argument comes later: the cursor, connection or session."""
+    """Bind all arguments but the first, which is the cursor, connection or session."""
     return lambda handle: work(handle, *arguments, **named)
 
 
@@ -253,7 +262,7 @@ class Invocation:
         self._is_kept_current = False
         """Whether the arguments cannot have changed since."""
         self._keeps_result, self._returns = False, Any
-        self._change = ""
+        self._change: str | None = None
         """What an attempt has changed of the workflow's objects, such as "a dict"."""
 
     def keep_arguments(self) -> None:

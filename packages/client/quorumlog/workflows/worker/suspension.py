@@ -126,7 +126,7 @@ class Suspender:
             if now_s < since_s + self._after_s and len(self._waiting) <= WAITING_MAX:
                 break
             del self._waiting[execution]
-            if self._is_suspendable(execution):
+            if execution.is_waiting and execution.can_suspend and not self._wakes_soon(execution):
                 due[execution] = None
         if due:
             self._suspend_or_keep(due)
@@ -143,9 +143,6 @@ class Suspender:
                 logger.debug("workflow %s stays in memory: %s", execution.gid, risks[execution])
             else:
                 execution.suspend()
-
-    def _is_suspendable(self, execution: Execution) -> bool:
-        return execution.is_waiting and execution.can_suspend and not self._wakes_soon(execution)
 
     def _wakes_soon(self, execution: Execution) -> bool:
         return execution.journal.timer_s < self._after_s * (1 + execution.journal.seen / DOUBLING_ENTRIES)

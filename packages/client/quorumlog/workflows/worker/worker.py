@@ -93,7 +93,7 @@ class Worker(ServiceClient):
     def __init__(
         self, settings: Settings, transport: Transport, environment: Environment, context: Context
     ) -> None:
-        """Every workflow runs with a copy of `context`, since a replay would not have its caller's."""
+        """Create a worker. Workflows run with a copy of `context`, since a replay lacks its caller's."""
         super().__init__(settings.service, transport, settings.cluster, context, settings.threads_max)
         self.environment = environment
         self.executions: dict[str, Execution] = {}
@@ -106,20 +106,20 @@ class Worker(ServiceClient):
         self._suspects: list[str] = []
         self._on_probation = ""
         self._stable_at = asyncio.get_running_loop().time() + min(settings.patience_s, STABLE_S_MAX)
-        self._is_leaving = False
-        self._first_in_line = "", 0.0
+        self._is_stopping = False
+        self._next_in_queue = "", 0.0
         """The workflow that gets the next thread, and since when it is that."""
 
     # --- the life cycle -------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Take a lease, without which the worker would lose its workflows. Raises TransactionError."""
-        self._hear(await self._heartbeat(0, []))
+        self._apply_hints(await self._heartbeat(0, []))
         self._spawn(self._send_heartbeats())
 
     async def close(self) -> None:
         """Give running steps a grace period, and leave the unfinished workflows to other workers."""
-        self._is_leaving = True
+        self._is_stopping = True
         for execution in self.executions.values():
             execution.leave()
         try:
@@ -161,7 +161,7 @@ class Worker(ServiceClient):
                 own = [gid for gid in take_turns(self.executions) if self.executions[gid].began_s < old_s]
                 self._flag_if_full(loop.time())
             try:
-                claims = self._hear(await self._heartbeat(interval_s, own))
+                claims = self._apply_hints(await self._heartbeat(interval_s, own))
                 last_problem, accepted_s = "", loop.time()
             except Restored:
                 logger.warning("the cluster was restored from a backup, so this worker replays its workflows")
@@ -185,8 +185,8 @@ class Worker(ServiceClient):
                 await asyncio.sleep(POLL_DELAY_S)
 
     async def _heartbeat(self, wait_s: float, own: list[str]) -> Answer:
-        """Also announce the host and the functions, and how many more workflows this worker wants."""
-        settings, capacity = self._settings, 0 if self._is_leaving else self._capacity()
+        """Renew the lease, and announce the host, the functions and the free capacity."""
+        settings, capacity = self._settings, 0 if self._is_stopping else self._capacity()
         if not capacity:  # there may soon be room
             wait_s = min(wait_s, POLL_DELAY_S)
         body = {
@@ -201,9 +201,9 @@ class Worker(ServiceClient):
         }
         if settings.hide_values:
             body["hide_values"] = settings.hide_values
-        news = await self.connection.heartbeat(body)
-        gone = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
-        return {**news, "changed": [gid for gid in news["changed"] if gid not in gone]}
+        hints = await self.connection.heartbeat(body)
+        ended = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
+        return {**hints, "changed": [gid for gid in hints["changed"] if gid not in ended]}
 
     def _capacity(self) -> int:
         room = self._settings.running_max - self._suspender.working - len(self._claiming)
@@ -212,29 +212,29 @@ class Worker(ServiceClient):
 
     def _flag_if_full(self, now_s: float) -> None:
         """Report it if waiting workflows keep the others from getting a thread."""
-        gid = self._slots.first_in_line
-        if gid != self._first_in_line[0]:
-            self._first_in_line = gid, now_s
-        elif gid in self.executions and now_s >= self._first_in_line[1] + FULL_S:
+        gid = self._slots.next_in_queue
+        if gid != self._next_in_queue[0]:
+            self._next_in_queue = gid, now_s
+        elif gid in self.executions and now_s >= self._next_in_queue[1] + FULL_S:
             holders = [each for each in self.executions.values() if each.definition is not None]
             if holders and all(each.is_waiting for each in holders):
                 [(function, number)] = Counter(each.claimed["function"] for each in holders).most_common(1)
                 attention = _FULL.format(number=number, function=function)
                 logger.error("workflow %s needs attention: %s", gid, attention)
                 self.executions[gid].health.flag("full", attention)
-                self._first_in_line = gid, inf
+                self._next_in_queue = gid, inf
 
-    def _hear(self, news: Answer) -> list[asyncio.Task[bool]]:
+    def _apply_hints(self, hints: Answer) -> list[asyncio.Task[bool]]:
         """Act on hints, and return the new claims of free workflows."""
-        for gid in news["changed"]:
+        for gid in hints["changed"]:
             execution = self.executions.get(gid)
             if execution is None or execution.journal.is_closed:
                 self._claim(gid)
             else:
                 execution.journal.refresh()
-        claims = [claim for gid in news["free"] if (claim := self._claim(gid))]
+        claims = [claim for gid in hints["free"] if (claim := self._claim(gid))]
         if asyncio.get_running_loop().time() >= self._stable_at:
-            self._suspects = news["suspects"][::-1]
+            self._suspects = hints["suspects"][::-1]
             self._try_a_suspect()
         return claims
 
@@ -258,7 +258,7 @@ class Worker(ServiceClient):
                     self._end_probation(gid)
             return gid in self.executions
 
-        if gid in self._claiming or self._is_leaving:
+        if gid in self._claiming or self._is_stopping:
             return None
         self._claiming.add(gid)
         return self._spawn(claim())
@@ -290,7 +290,7 @@ class Worker(ServiceClient):
         )
         execution.cluster, execution.on_progress = self.cluster, self._suspender.note_progress
         self._suspender.note_progress(execution)
-        if self._is_leaving:
+        if self._is_stopping:
             execution.leave()
         if self._on_probation == gid:
             execution.health.on_healthy = partial(self._end_probation, gid)
@@ -332,7 +332,7 @@ class Worker(ServiceClient):
             self._claim(gid)  # it continues as new, or it still counts as this worker's after a restore
 
     def _inherit_overdue(self, execution: Execution) -> None:
-        """A rollback must also wait for the attempts that have timed out here under an earlier claim."""
+        """Take over the attempts that timed out here under an earlier claim. A rollback waits for them."""
         earlier = self._overdue.get(execution.gid)
         if earlier is not None and earlier.claimed.get("generation") == execution.claimed.get("generation"):
             for attempt, name in earlier.overdue.items():
@@ -347,8 +347,8 @@ class Worker(ServiceClient):
             try:
                 answer = await self.connection.command(gid, {"do": "cancel_child", "parent": parent})
                 if answer["is"] == "over" or answer.get("status") == 400:  # no workflow can have this id
-                    over = Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
-                    return over._replace(
+                    outcome = Ended(bool(answer.get("succeeded")), "", bool(answer.get("stopped")))
+                    return outcome._replace(
                         is_rolled_back=bool(answer.get("rolled_back")),
                         may_be_committed=answer.get("may_be_committed"),
                         is_missing=bool(answer.get("missing")),
@@ -391,7 +391,8 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
                 raise Cancelled from None
             execution.fail(Halted(f"an argument that it was started with is {error}"))
         execution.arguments = (*args, *kwargs.values())
-        branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
+        generation = claimed.get("generation", 0)  # a barrier must tell the runs of `continue_as_new` apart
+        branch = Branch(execution, execution.replay.root, f"g{generation}-" if generation else "")
         return await branch.run(lambda: function(Run(branch), *args, **kwargs))
 
     return execution.run(call, result_type(function or call), cancel_child)
@@ -401,8 +402,3 @@ async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -
     """Wait for the answers to claims. Until then, a heartbeat would only bring the same hints."""
     done, _ = await asyncio.wait(claims, timeout=timeout_s) if claims else ((), ())
     return any(not claim.cancelled() and claim.result() for claim in done)
-
-
-def _prefix(generation: int) -> str:
-    """Return the prefix of step ids. A barrier must tell the runs of `continue_as_new` apart."""
-    return f"g{generation}-" if generation else ""
