@@ -1,11 +1,17 @@
 """The event loop on virtual time, as tests of all layers use it."""
 
+import asyncio
 import functools
 import inspect
 
-from quorumlog.testing.virtual_loop import VirtualLoop, now_ns, run_virtually
+from quorumlog.testing.virtual_loop import VirtualLoop, run_virtually
 
 __all__ = ["VirtualLoop", "now_ns", "run_virtually", "virtually"]
+
+
+def now_ns() -> int:
+    """Return the running loop's time in nanoseconds."""
+    return round(asyncio.get_running_loop().time() * 1e9)
 
 
 def virtually(test):

@@ -29,7 +29,7 @@ BATCH_BYTES: Final = 64 << 10
 DRAIN_S_MAX: Final = 2.0
 """How long an exit waits for the reader."""
 LAST_BYTES: Final = 16 << 10
-"""After half of that time, only this much of the queue is kept, so that a slow reader gets the last lines."""
+"""The bytes that are kept after half of DRAIN_S_MAX, so that a slow reader gets the last lines."""
 
 _LOST: Final = "lost %d log lines, because standard error was not read in time or could not be written"
 

@@ -740,7 +740,7 @@ def check_name(what: str, text: str, length_max: int) -> str:
 
 
 def _encode(answer: Any, annotation: Any = UNKNOWN) -> str:
-    """An answer to another service must be plain JSON. A result that stays here may have corrections."""
+    """Encode a result: as plain JSON for another service, or in the stored form if it stays here."""
     text = (to_json if annotation is UNKNOWN else to_stored)(answer, "the answer", annotation)
     if len(text) > ANSWER_BYTES_MAX:
         raise NotStorable(f"the answer has {len(text)} bytes as JSON, over {ANSWER_BYTES_MAX}")

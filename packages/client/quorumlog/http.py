@@ -22,7 +22,7 @@ from .tls import ClientTls, handshake_failure
 Result = TypeVar("Result")
 
 CONNECT_TIMEOUT_S: Final = 2.0
-"""For each address of a host. It does not include the lookup."""
+"""The timeout for each address of a host. It does not include the lookup."""
 LATE_POLL_S: Final = 0.1
 """How often a request whose response is late asks whether to give up."""
 ANSWER_BYTES_MAX: Final = 16 << 20

@@ -79,7 +79,7 @@ def _enter_flask() -> None:
 
 
 def _enable_own_loggers() -> None:
-    """By default `dictConfig`, and so Django's LOGGING, disables the loggers that a command has by then."""
+    """Enable the library's loggers, which `dictConfig`, and so Django's LOGGING, disables by default."""
     for name in [*logging.root.manager.loggerDict]:
         if name.partition(".")[0] == "quorumlog":
             logging.getLogger(name).disabled = False

@@ -40,7 +40,7 @@ DATABASE_FAILURE: Final = "the participant's database has failed"
 """How the message of a 503 begins if that is not the fault of the message that was delivered. A relay does
 not count such an attempt."""
 DATABASE_OUTAGE: Final = f"{DATABASE_FAILURE} before the work"
-"""The same, if the work has not begun. A consumer then lets no other message overtake this one."""
+"""How that message begins if the work has not begun. A consumer then lets no other message overtake it."""
 
 UNCLEAR: Final = "UNCLEAR"
 """The result of a 2xx response that may be a success or a refusal. A retry is likely to get the same one, so

@@ -19,7 +19,7 @@ PARAMETER: Final = "quorumlog_fingerprint"
 FIELD: Final = "fingerprint_hash"
 """The field that has it in requests, records and claims."""
 HASH_CHARACTERS: Final = 24
-"""It must fit into the barrier's column `trans_type`, beside the kind and the digest."""
+"""The length of a hash. It must fit in the barrier's column `trans_type`, beside the kind and the digest."""
 ENDPOINTS: Final = {"prepare": "prepareWithFingerprint", "submit": "submitWithFingerprint"}
 """Aliases for requests with a fingerprint. A server that would ignore the field, such as DTM, lacks them."""
 

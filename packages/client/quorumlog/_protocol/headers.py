@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 HEADERS_BYTES_MAX: Final = 16 << 10
-"""For the names and values of a new transaction's headers. By default, gRPC and Node.js accept no more."""
+"""The total size of a new transaction's headers. By default, gRPC and Node.js accept no more."""
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]*")

@@ -31,7 +31,7 @@ class Identity(NamedTuple):
     the content is unknown, which matches any."""
 
     def compare(self, other: Identity) -> Match:
-        """If both have a fingerprint, that decides whether one is a retry. Otherwise the content does."""
+        """Compare two requests: by their fingerprints if both have one, and otherwise by their content."""
         has_same_content = self.has_same_content(other)
         if not (self.fingerprint_hash and other.fingerprint_hash):
             return Match.SAME if has_same_content else Match.OTHER_USE

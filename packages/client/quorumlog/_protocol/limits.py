@@ -8,7 +8,7 @@ REQUEST_BYTES_MAX: Final = 1 << 20
 """This also limits a stored transaction, which is JSON as well. The store accepts 1.5 MiB per write."""
 COMMANDS_MAX: Final = 500
 ENTRIES_MAX: Final = 1_000
-"""In one command."""
+"""Entries in one command."""
 FAILURES_MAX: Final = 10
 """Reports of failed attempts in one command. Each is a change in one write, and etcd allows 128."""
 WATCHED_MAX: Final = 2_000

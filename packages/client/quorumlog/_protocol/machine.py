@@ -22,7 +22,7 @@ SUSPECT_FROM: Final = 3
 """A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
 suspect at a time, so that the innocent ones make progress and are cleared."""
 EXPIRIES_MAX: Final = 5
-"""After this many, it is set aside until an operator retries it."""
+"""After this many expired leases in a row, a workflow halts until an operator retries it."""
 
 EVENT_BYTES_MAX: Final = 400_000
 """The limit of one event as JSON. It is also that of a step's result."""
@@ -46,9 +46,9 @@ Functions: TypeAlias = Mapping[str, Sequence[int]]
 class Lease(Enum):
     HELD = auto()
     EXPIRED = auto()
-    """It has stopped sending heartbeats: it has crashed, or is blocked or cut off."""
+    """The worker has stopped sending heartbeats: it has crashed, or is blocked or cut off."""
     RELEASED = auto()
-    """It has shut down, or there is no worker."""
+    """The worker has shut down, or there is none."""
 
 
 class Now(NamedTuple):
@@ -139,13 +139,13 @@ class Append(NamedTuple):
     is_stopped: bool = False
     """With the status `failed`: an operator has stopped one of its children, whose steps therefore remain."""
     is_compensated: bool = False
-    """It has compensated the later steps of a rewind."""
+    """Whether the worker has compensated the later steps of a rewind."""
     awaited: Mapping[str, str] | None = None
     """Replaces `Run.awaited`."""
     is_checked: bool = False
     """After a restore: the barriers agree with the journal."""
     has_lost_steps: bool = False
-    """After a restore: they have steps that the journal lacks."""
+    """After a restore: the barriers have steps that the journal lacks."""
     may_be_committed: bool = True
     """With the status `failed`: whether work may stand that the journal does not show (`effects.py`)."""
 

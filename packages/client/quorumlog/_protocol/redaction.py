@@ -36,7 +36,7 @@ _USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _WORD: Final = re.compile(r'[^\s"<>`]+')
 _PUNCTUATION: Final = ".,:;')]}\\"
 _PUBLIC_PARAMETER: Final = "method"
-"""It names the operation of a JSON-RPC call, as a path does."""
+"""The parameter that names the operation of a JSON-RPC call, as a path does."""
 _to_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 

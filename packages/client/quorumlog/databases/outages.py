@@ -1,7 +1,4 @@
-"""Classifies errors: an outage of the database, a mistake in the service's set-up, or a fault of the work.
-
-It needs only the exception, since there may be no connection.
-"""
+"""Classifies errors: an outage of the database, a mistake in the service's set-up, or the work's fault."""
 
 from __future__ import annotations
 
@@ -99,7 +96,10 @@ def is_failure_to_connect(error: BaseException) -> bool:
 
 
 def is_setup_mistake(error: BaseException) -> bool:
-    """Return whether an error of opening the database, or of the library's own SQL, would only recur."""
+    """Return whether an error of opening the database, or of the library's own SQL, would only recur.
+
+    This needs only the exception, since there may be no connection.
+    """
     of_database = [each for each in causes(error) if _is_of_database(each)]
     return not of_database or any(
         isinstance(each, ValueError)  # such as asyncpg's for an invalid URL

@@ -85,7 +85,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class FreezingLoop(asyncio.SelectorEventLoop):
-    """Runs in a thread of its own until the process ends, and obeys each `Freezer`."""
+    """An event loop in its own thread, on which a `Freezer` stops a workflow without unwinding it."""
 
     def __init__(self) -> None:
         self._idle_selector = _Selector()

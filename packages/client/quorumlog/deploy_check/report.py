@@ -27,7 +27,7 @@ _LABELS: Final[Mapping[Kind, str]] = {
     "halted": "already halted",
     "passed": "passed",
 }
-"""In the order of the output."""
+"""The label of each verdict, in the order of the output."""
 
 
 class _Group(NamedTuple):
@@ -35,7 +35,7 @@ class _Group(NamedTuple):
 
     function: str
     verdict: Verdict
-    """That of the first."""
+    """The verdict on the first workflow."""
     ids: list[str]
 
 

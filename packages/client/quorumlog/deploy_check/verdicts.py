@@ -17,9 +17,9 @@ class Job(NamedTuple):
     """The `Workflows` or `SyncWorkflows`, as MODULE:NAME."""
     timeout_s: float
     functions: Sequence[str] = ()
-    """Only those of these functions, if any are given."""
+    """The functions to check; all if this is empty."""
     after: str = ""
-    """Only those whose id comes after this one."""
+    """The id after which to begin."""
     abandoned: Sequence[str] = ()
     """The functions that have hung or crashed too often to try again."""
     share: int = 0

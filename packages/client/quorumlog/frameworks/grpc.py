@@ -36,7 +36,7 @@ DETAILS_CHARACTERS_MAX: Final = 600
 """Clients accept 8 KiB of trailers, in which a character takes up to twelve bytes."""
 
 _CODES: Final = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 404: "NOT_FOUND", 409: "ABORTED"}
-"""By HTTP status. Any other is UNAVAILABLE."""
+"""The gRPC code for each HTTP status. Any other is UNAVAILABLE."""
 _SIGNATURE: Final = "webhook-signature"
 _RECEIVED: Final[ContextVar[tuple[str, bytes]]] = ContextVar("received")
 """The path and the request of the signed call that is being handled."""

@@ -1,4 +1,4 @@
-"""Operations for operators: report the backlog of an outbox, and retry or drop messages."""
+"""Administration of an outbox: reports its backlog, and retries or drops messages."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from .metadata import Metadata
 from .names import CONSUMER_SCHEME, consumer_of
 
 FAILURES_MAX: Final = 10
-"""With their backoff, these attempts take about ten minutes."""
+"""The default limit of attempts. With their backoff, they take about ten minutes."""
 
 KEEP_S: Final = 7 * 24 * 3600.0
 """How long finished messages are kept, so that operators can inspect them."""

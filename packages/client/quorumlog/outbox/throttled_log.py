@@ -12,7 +12,7 @@ from .table import printable
 
 INTERVAL_S: Final = 60.0
 _SUBJECTS_MAX: Final = 100
-"""Beyond this many in an interval, the log has enough to go by."""
+"""The most subjects that are logged in one interval."""
 
 logger = logging.getLogger("quorumlog.outbox")
 

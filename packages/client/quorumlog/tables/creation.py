@@ -170,7 +170,7 @@ class Existing(NamedTuple):
 
     columns: set[str]
     indexes: list[Index]
-    """These include the primary key."""
+    """The indexes, including the primary key."""
     inexact: dict[str, str]
     """The collation or type of each column that takes different strings, such as "a" and "A", as equal."""
     engine_without_transactions: str = ""

@@ -1,4 +1,4 @@
-"""The public functions: run a workflow once, with faults at every point, or across a deploy."""
+"""The public functions: they run a workflow once, with faults at every point, or across a deploy."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _HINTS: Final = {
         ' `await run.patched("a-name")`, it can tell old workflows from new ones.'
     ),
 }
-"""By a pattern for the cause. The first that matches counts."""
+"""The hint for each pattern of a cause. The first that matches counts."""
 
 
 def run_once(

@@ -37,7 +37,7 @@ class Record:
     start: Answer
     """The command that has created it."""
     arguments: str
-    """Those of its current run, which `continue_as_new` replaces."""
+    """The arguments of its current run, which `continue_as_new` replaces."""
     run: Run
     entries: list[Entry] = field(default_factory=list)
     status: Status = Status.SUBMITTED
@@ -115,7 +115,7 @@ class Coordinator:
         self._functions: dict[str, Functions] = {}
         """What each worker with a lease has announced."""
         self._locks: defaultdict[str, Locks] = defaultdict(Locks)
-        """By service."""
+        """The locks of each service."""
         self._tickets = count(1)
         self._changed = asyncio.Event()
 

@@ -6,7 +6,7 @@ leaves a lease in the table, and at the second its response can be lost.
 A real relay polls forever, so a run would never be idle. This one polls when a step has ended or a workflow
 has begun, when `start` has added a message, and when a retry or a lease is due.
 
-These are the real inbox, barrier and calls. Only the broker and the threads are left out.
+Consumers use the real inbox and barrier. Only the broker and the threads are left out.
 """
 
 from __future__ import annotations

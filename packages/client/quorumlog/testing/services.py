@@ -33,7 +33,7 @@ class Services:
         self.functions: dict[str, Callable[..., Any]] = {}
         self.consumers: dict[str, list[Subscriber]] = {}
         self._applications: dict[str, Any] = {}
-        """By a prefix that ends with a slash."""
+        """The applications by their URL prefixes, which end with a slash."""
         own = [Outbox(each) for each in _as_list(outbox)]
         asgi: dict[int, AsgiApplication] = {}
         for url, service in services.items():

@@ -62,7 +62,7 @@ class Setup(NamedTuple):
     messages: Sequence[tuple[str, str]]
     """The name of each, and its value as JSON."""
     workers: Sequence[Workflows]
-    """Those of other services."""
+    """The workers of other services."""
     rounds: int | None
     is_strict: bool
     """Whether a message that reaches nobody fails the test."""
@@ -83,7 +83,7 @@ class Simulation:
         """Why messages have reached nobody, if the test allows that."""
         self.outboxes_written: set[str] = set()
         self.outboxes_polled: set[str] = set()
-        """Both have the names of the databases."""
+        """The names of the databases that were written and polled."""
         self.environment = SimulatedEnvironment(loop)
         self.network = Network(self)
         self.clocks = Clocks(self.environment.unix_s)
@@ -91,7 +91,7 @@ class Simulation:
         self.injector = Injector(faults, crash=lambda: self._process.kill(), cancel=self._cancel)
         self.context = copy_context()
         self.outside = Process(self)
-        """That of `start`. It has only clients, and never crashes."""
+        """The process of `start`. It has only clients, and never crashes."""
         self._process = Process(self)
         self._flows = [*([setup.workflow._flows] if setup.workflow else []), *setup.workers]
         """The services whose workers each process starts."""

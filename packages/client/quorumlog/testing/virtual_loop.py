@@ -53,11 +53,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return result
 
 
-def now_ns() -> int:
-    """Return the running loop's time in nanoseconds."""
-    return round(asyncio.get_running_loop().time() * 1e9)
-
-
 def run_virtually(main: Coroutine[Any, Any, T], now_s: float = 0.0) -> T:
     """Run a coroutine on a `VirtualLoop` whose clock starts at `now_s`."""
     with asyncio.Runner(loop_factory=partial(VirtualLoop, now_s)) as runner:

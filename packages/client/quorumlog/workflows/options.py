@@ -27,9 +27,9 @@ class Definition(NamedTuple):
     function: Callable[..., Awaitable[Any]]
     limits: Limits = Limits()
     may_suspend: bool | None = None
-    """None means: unless a suspension might change the result."""
+    """Whether it may be suspended. None allows that unless it might change the result."""
     headers: PrefixHeaders = PrefixHeaders({})
-    """Those of `Run.post`."""
+    """The headers for `Run.post`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,7 @@ class Continued(BaseException):
     def __init__(self, arguments: str = "") -> None:
         super().__init__()  # without the arguments, so that no traceback shows them
         self.arguments = arguments
-        """Those of the next run, as JSON."""
+        """The arguments of the next run, as JSON."""
 
 
 class Halted(Exception):
@@ -28,7 +28,7 @@ class Halted(Exception):
 
 
 class Held(Halted):
-    """Only an operator can say how the workflow goes on: after a restore, or if its id was used before."""
+    """A halt that only an operator can end: after a restore, or if the workflow's id was used before."""
 
 
 class ResultLost(Halted):

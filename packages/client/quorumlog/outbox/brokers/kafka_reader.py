@@ -204,7 +204,7 @@ class KafkaReader:
 
 
 class ConsumerLog:
-    """The `logger` of one client. It passes on the lines that the service's settings ask for.
+    """The `logger` of one client. It filters librdkafka's log, the only place that reports skipped records.
 
     A poll calls it, in order with the records. So it knows that the topic was recreated before that poll
     returns a record of the new topic.

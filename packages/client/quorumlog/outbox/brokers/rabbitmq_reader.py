@@ -170,7 +170,7 @@ class _SubscriptionCheck:
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
-        """Not that of the subscription, because the broker closes a channel on which it refuses a request."""
+        """A separate channel, because the broker closes one on which it refuses a request."""
         self._is_allowed = True
         self._running: asyncio.Task[None] | None = None
         self.misses = 0

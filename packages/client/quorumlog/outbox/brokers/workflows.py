@@ -1,7 +1,7 @@
 """The transports to the coordinator: `workflow://start`, `workflow://message` and `topic://NAME`.
 
-The payload is the body of a request to the coordinator. A row has no address and no credential: those are the
-relay's.
+For workflows, the payload is the body of a request to the coordinator. A row has no address and no
+credential: those are the relay's.
 
 A topic fans out to all its subscribers. A message counts as delivered once all subscribers have processed it.
 So each subscriber gets the messages of a key in order.

@@ -38,7 +38,7 @@ from .inbox import received
 SERIES_S_MAX: Final = 0.25
 """After this time a series begins no further message, and leaves its thread to another job."""
 _TEXT_CHARACTERS_MAX: Final = 200
-"""Of an exception's text, so that a stored reason has room for the place."""
+"""The length of an exception's text, so that a stored reason has room for the file and line."""
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
 Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
@@ -51,7 +51,7 @@ class Outcome(NamedTuple):
     """The results for consecutive messages of a job."""
 
     results: Sequence[AttemptResult] = ()
-    """Those of the first messages. Only the last one can be anything but a success."""
+    """The results of the first messages. Only the last one can be anything but a success."""
     alone: int = 0
     """How many of the following messages must not share a transaction."""
 
@@ -102,7 +102,7 @@ class Series:
         self.current = messages[0]
         """The message that was begun last."""
         self.began_at = time.monotonic()
-        """When that was."""
+        """When the current message was begun."""
         self._function = function
         self._messages = messages
         self._timeout_s = timeout_s

@@ -56,7 +56,7 @@ WAIT_S_MAX: Final = 10.0
 """A claimed message is given back if it has not begun by then, since its lease must outlast its attempt."""
 
 MESSAGES_MAX: Final = 60
-"""Each takes a savepoint, and a transaction with more than 64 slows down all sessions of PostgreSQL."""
+"""Messages in a batch. Each takes a savepoint, and more than 64 slow down all sessions of PostgreSQL."""
 BATCH_S_MAX: Final = 0.05
 """After this time a batch begins no further message."""
 LOCK_WAIT_MS: Final = 10
@@ -71,7 +71,7 @@ class _Job:
     """The messages of one key or partition that the relay has handed over."""
 
     messages: list[Message]
-    """Those that have no result yet."""
+    """The messages that have no result yet."""
     alone: int
     """How many of the next ones must not share a transaction."""
     results: list[AttemptResult] = field(default_factory=list)
@@ -284,7 +284,7 @@ class Batch:
         self._timeout_s = timeout_s
         self._barrier = SharedBarrier()
         self._results: list[list[AttemptResult | None]] = [[] for _ in parts]
-        """For each part, those of the messages that were begun. None means: run it alone."""
+        """The results of each part's messages that were begun. None means: run it alone."""
         self._has_begun = self._is_committed = False
 
     async def run(self, use: Use) -> None:

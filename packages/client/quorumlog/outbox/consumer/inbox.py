@@ -86,13 +86,13 @@ class Inbox(NamedTuple):
     name: str
     source: str
     url: str
-    """That of the participant; "" if the consumer has a function."""
+    """The participant's URL; "" if the consumer has a function."""
     reverse: str
     check_back: str
     failures_max: int
     orders_partitions: bool
     identify: Callable[[Record], Record]
-    """That of the broker's reader."""
+    """`Reader.identify` of the broker."""
 
     def entry(self, record: Record) -> Entry:
         """Return the rows for a record. There are several only for one that is too large for a statement."""

@@ -64,7 +64,7 @@ in one commit. A poll costs as much as a delivery, and competes with the partici
 FORGET_PAGE_ROWS: Final = 500
 """Rows to read and delete per transaction, so that nobody waits long for its locks."""
 ROUND_PAUSE_S_MAX: Final = 3600.0
-"""After the last page it pauses for a tenth of the age at which ids are forgotten, up to this."""
+"""The longest pause between two passes. Below it, the pause is a tenth of the retention."""
 FORGET_RETRY_S: Final = 10.0
 
 logger = logging.getLogger("quorumlog.outbox")

@@ -101,7 +101,7 @@ class Credentials(PrefixHeaders):
     """A relay's headers, and its signing keys."""
 
     def __init__(self, headers: Headers | None, signing_secret: Secrets = None) -> None:
-        """None reads them from the environment. Raises ValueError, whose text quotes none of them."""
+        """Read the credentials, by default from the environment. Raises ValueError, which quotes none."""
         self.signing_keys = configured_keys(signing_secret)
         super().__init__(_from_environment() if headers is None else headers)
 

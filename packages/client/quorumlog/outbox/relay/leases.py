@@ -140,7 +140,7 @@ class _Record(NamedTuple):
     reason: str
     due_unix_ms: int
     check_back: str | None
-    """None leaves it as it is."""
+    """The new value of the column, or None to keep it."""
     lease: str = ""
 
 

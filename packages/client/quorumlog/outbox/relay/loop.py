@@ -57,7 +57,7 @@ POLL_S: Final = 5.0
 MARGIN_S: Final = 600
 PAGE_ROWS: Final = 1_000
 RECENT_S: Final = 8 * 86_400
-"""For this long after a restore, a relay that starts says if the backup is too old."""
+"""For this long after a restore, a starting relay reports a backup that is too old."""
 
 UseDatabase: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 

@@ -1,16 +1,15 @@
 """Claims a consumer's messages so that each partition runs one at a time, in order, in whichever process.
 
-A process claims a run. As with a key, it leases the first message, and the others are its
-successors. It has one run at a time, and serves the partitions round robin.
+A process claims a *run*: the next messages of one partition. As with a key, it leases the first, and the
+others are its successors. It has one run at a time, and serves the partitions round robin.
 
 The processes share a `_Position` for each partition, in a row of the barrier's table. They change it by
 compare-and-swap, together with the claim or with its results. It makes runs exclusive, and spares them the
 search, since no index has the pending rows of a partition. Those after its cursor are read by their numbers.
 Those before it have been skipped. The scanner finds them when they are due, and a run then begins there.
 
-A *run* is the next messages of one partition, which a consumer attempts one at a time. A run skips a message
-that is *failing*, which means that it has a reason, and the later ones of its key. A failing message without
-a key ends the run instead. So does any other message that cannot be attempted yet.
+A run skips a message that is *failing*, which means that it has a reason, and the later ones of its key. A
+failing message without a key ends the run instead. So does any other message that cannot be attempted yet.
 
 A row without a partition was stored for a consumer that orders only keys. It may be from any partition, so it
 takes its place in all of them, and blocks only its key.
@@ -271,7 +270,7 @@ class Plan(NamedTuple):
     """What to do with some consecutive rows of a partition."""
 
     skipped: list[Row]
-    """Those before the first of the run."""
+    """The rows before the first of the run."""
     chosen: list[Row]
     stop: Row | None
     """The first that can neither be skipped nor run now."""

@@ -33,7 +33,7 @@ from .scanner import Receiver, Scanner
 LEASE_MARGIN_S: Final = 20.0
 """How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
 SUCCESSORS_MIN: Final = 3
-"""With room for fewer behind each message, there are keys enough to keep the destination busy."""
+"""With capacity for fewer successors of each message, there are enough keys to keep the destination busy."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -53,7 +53,7 @@ class Poller:
         self._partitions = Partitions(receiver.url, self._lease_s)
         self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer)
         self._results: list[tuple[Message, AttemptResult]] = []
-        """Not recorded yet. Nothing is claimed until they are, so the slots limit their number."""
+        """The results not yet recorded. Nothing is claimed until they are, so the slots limit them."""
         self._taken: list[Candidate] = []
         """Candidates that hold a slot, and are not claimed yet."""
         self._new_ids: Sequence[str] = ()

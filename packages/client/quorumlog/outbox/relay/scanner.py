@@ -59,13 +59,13 @@ class _Row(NamedTuple):
     id: str
     key: str
     metadata: str
-    """Only its beginning, which has the partition."""
+    """The beginning of the column `check_back`, which has the partition."""
     is_retry: bool
     retries_reversal: bool
     interruptions: int
     """How many of its last attempts have left no result, up to two. It counts only for received messages."""
     size: int
-    """That of the payload, unless it goes over HTTP."""
+    """The size of the payload; 0 if it goes over HTTP."""
 
     @property
     def is_suspect(self) -> bool:
@@ -114,7 +114,7 @@ class Scanner:
         """The last row that the sweep has read; None between two rounds."""
         self._round = 0
         self._urgent: dict[Route | None, int] = {None: 0}
-        """For each starved branch, the last round that may hurry for it. None stands for all branches."""
+        """For each starved branch, the last round that is expedited for it. None stands for all branches."""
         self._is_one_page = True
         self._newest: set[tuple[int, ...]] = set()
         """The numbers and due times of the newest rows, when they were last read."""

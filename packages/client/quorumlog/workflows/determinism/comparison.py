@@ -93,7 +93,7 @@ class AmbiguousSteps:
 
     def __init__(self) -> None:
         self._hidden: dict[Hashable, Mapping[str, list[Any]]] = {}
-        """By what the journal has of a step: what it lacks."""
+        """The hidden inputs, by what the journal records of a step."""
 
     def add(self, step: Entry, inputs: Inputs, *, is_new: bool) -> None:
         """Note a step. Raises Halted if it is new, and differs from another only in hidden inputs."""

@@ -36,11 +36,11 @@ class Fingerprint(NamedTuple):
     data: str
     locations: str
     scalars: str
-    """That of the inputs that are single values, if there are others too."""
+    """The hash of the inputs that are single values, if there are others too."""
     private: str
-    """That of the values that have no hash of their own."""
+    """The hash of the values that have none of their own."""
     order: str
-    """That of all values in their order, if there are several."""
+    """The hash of all values in their order, if there are several."""
     values: str
     """The hashes of the other values, joined."""
     fields: str

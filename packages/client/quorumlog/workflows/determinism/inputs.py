@@ -82,7 +82,7 @@ _TIME: Final = re.compile(
 )
 """A date, a time or a Unix time, and its zone."""
 _HOST: Final = re.compile(r"\0([\w+.-]+://[^/\0\s]*)")
-"""That of each URL in a column."""
+"""Matches the host of each URL in a column."""
 
 _is_credential = lru_cache(1_024)(is_credential_name)
 
@@ -142,7 +142,7 @@ class Description:
         """The text of each input, by its key."""
         self.locations: list[str] = []
         self.hidden: dict[str, list[Any]] = {}
-        """By the name of their input."""
+        """The hidden values, by the name of their input."""
         self.values: list[Value] = []
         self.keys: list[Value] = []
         """The keys of dicts that are identifiers. They are in `data`, but not among the values."""

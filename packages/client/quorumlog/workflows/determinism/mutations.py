@@ -3,7 +3,7 @@
 A change is the step's if no task of the function has run since the objects were last seen unchanged. So they
 are also compared just before a concurrent branch gets a result, and again once the function waits.
 
-Such a result is *unusable*, like one that was lost. A replay skips the step, and so lacks the change.
+The result of such a step is *unusable*, like a lost one. A replay skips the step, and so lacks the change.
 Therefore the journal has its result behind `MARK`. That is no JSON, so a worker of an earlier release halts
 there too. For a result that cannot be stored, it has an `attempt` with the error `LOST`.
 """
@@ -164,7 +164,7 @@ class UnusableResults:
     def __init__(self, gid: str) -> None:
         self._gid = gid
         self.changed: set[str] = set()
-        """Those that have changed an object of the workflow, unless an operator has accepted that."""
+        """The steps that have changed an object of the workflow, unless an operator has accepted that."""
         self.lost: set[str] = set()
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:

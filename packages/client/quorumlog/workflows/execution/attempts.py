@@ -82,7 +82,7 @@ class Attempts:
         self.awaited_children = 0
         self.only_waits = work.only_waits
         self.timeout: Timeout | None = None
-        """That of the current attempt."""
+        """The timeout of the current attempt."""
         self.completion: Entry | None = None
         """The outcome that an operator has given. It counts unless an attempt succeeds or refuses."""
         self._overdue: set[asyncio.Task[Any]] = set()

@@ -65,7 +65,7 @@ class LostSteps:
         self._rows: dict[tuple[str, str], StepRow] = {}
         """All that were listed, by their branch ids and tags."""
         self._followed: set[StepRow] = set()
-        """Those of them that the journal has."""
+        """The listed rows that the journal has."""
         self._listing: dict[str, dict[str, str]] = {}
         """The parameters of the steps whose current call asks for a list."""
         self._branch_ids: dict[str, str] = {}

@@ -33,7 +33,7 @@ class Redelivery:
         self._gid = gid
         self._claimed = claimed
         self.earlier_digest = ""
-        """That of an attempt with other arguments whose work stands; "" if none is known."""
+        """The digest of an attempt with other arguments whose work stands; "" if none is known."""
         self._has_own_work = False
         self._is_released = False
 

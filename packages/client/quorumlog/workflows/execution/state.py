@@ -104,7 +104,7 @@ class ExecutionState:
         self.function: Callable[..., Any] | None = None
         """The workflow's function."""
         self.arguments: Sequence[object] = ()
-        """Those with which the function was called."""
+        """The arguments with which the function was called."""
         self.unusable_results = UnusableResults(gid)
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The tasks of the function and of its branches."""

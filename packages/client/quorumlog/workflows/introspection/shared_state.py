@@ -60,7 +60,7 @@ class SharedObjects:
     def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> None:
         self._workflow, self._modules = workflow, (globals_of(workflow), globals_of(step))
         self.packages = frozenset([package_of(self._modules[0].get("__name__"))])
-        """Those that count as the application's, even if it is installed like a library."""
+        """The packages that count as the application's, even if it is installed like a library."""
         self.shared_ids = {*nonlocal_names(workflow, step)}
         """The ids of some shared objects."""
 

@@ -129,7 +129,7 @@ class _Slot(_Items):
 
 _ATTRIBUTES: Final = _Entries(attrgetter("__dict__"))
 _ASSIGNED_FIELDS: Final = _Items(attrgetter(_FIELDS_SET))
-"""Of a pydantic model. They only need restoring: they do not change without its attributes."""
+"""The assigned fields of a pydantic model. They only need restoring: they change with its attributes."""
 _IDENTITY: Final = _Items(lambda row: [getattr(row, _ORM_STATE).has_identity])
 """Whether SQLAlchemy has stored an object."""
 
@@ -298,7 +298,7 @@ def are_equal(first: object, second: object) -> bool:
 
 
 def _only_loaded(value: object, names: Iterable[str]) -> Iterator[str]:
-    """Of attributes that have come or gone, yield those that a `cached_property` or an ORM manages."""
+    """Yield those of the added or removed attributes that a `cached_property` or an ORM manages."""
     state = vars(value).get(_ORM_STATE)
     for name in names:
         attribute = getattr_static(type(value), name, None)

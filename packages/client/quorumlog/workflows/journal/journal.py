@@ -148,7 +148,7 @@ class Journal:
         self._send(checked=not has_lost_steps, lost_steps=has_lost_steps)
 
     def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
-        """The coordinator ignores a success after a cancel. Then `ended` stays None."""
+        """Request a new status. The coordinator ignores a success after a cancel, and `ended` stays None."""
         self._send(status=status, data=text)
 
     def report_effects(self, *, may_be_committed: bool) -> None:

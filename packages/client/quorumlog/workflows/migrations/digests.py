@@ -56,7 +56,7 @@ _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _is_secret = lru_cache(1_024)(is_secret_name)
 
 _HASHES: Final = re.compile(r"([dpt])\d+\.([0-9a-f]{8})")
-"""Those of a step's own values: data, a credential that the journal has, or a time."""
+"""Matches the hash of one value of a step: data, a credential that the journal has, or a time."""
 _PLAIN_TYPES: Final = (str, bytes, Number, Enum, date, time, timedelta, PurePath, UUID)
 _BOUND_FROM: Final = 100
 """The number of the first input to which a function is bound."""

@@ -5,7 +5,7 @@ counts as having ended just before the first outcome that came after its deadlin
 
 The result depends only on data that no longer changes, so every replay gets the same entries.
 
-Its converted entries (legacy.py) are handed over first. They count as positions of the replay, but not in the
+A replay hands the converted entries over first. They count as positions of the replay, but not in the
 journal's `Entry.seen`. The old form has neither the beginnings of steps nor the closures of scopes.
 """
 

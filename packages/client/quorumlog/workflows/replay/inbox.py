@@ -14,7 +14,7 @@ class Inbox:
 
     def __init__(self) -> None:
         self._events: dict[str, tuple[int, Entry]] = {}
-        """By name, each with its position in the journal."""
+        """The events by name, each with its position in the journal."""
         self._messages: defaultdict[str, list[tuple[int, int, Entry]]] = defaultdict(list)
         """By name: a heap of those that were not received, each with its number and its position."""
         self._numbers: set[str] = set()

@@ -70,7 +70,7 @@ class Replay:
         """The first ids of the user's tasks, which compete for them. The beginnings of these steps are
         recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
         self.displaced: set[str] = set()
-        """Those that went to a task whose step matches no recorded one, and whose own id was taken."""
+        """The ids that went to a task whose step matches no recorded one, and whose own id was taken."""
         self.patches: dict[str, bool] = {}
         """The patches that the function has come to, and whether any branch has taken the new path."""
         self.calls = 0

@@ -241,7 +241,7 @@ class Applications:
 
 
 APPLICATIONS: Final[ContextVar[Applications | None]] = ContextVar("applications", default=None)
-"""Those of the current worker, unless it was opened in an application context: then that one counts."""
+"""The current worker's applications. None if it was opened in an application context, which then counts."""
 
 
 def request_scope() -> AbstractContextManager[None]:

@@ -126,7 +126,7 @@ def _create(kind: type[Refused], args: tuple[Any, ...], attributes: dict[str, An
 
 
 class _RecordedMessage:
-    """For a refusal whose own `__str__` needs what the journal does not have."""
+    """A mixin for a refusal whose own `__str__` needs attributes that the journal does not have."""
 
     _recorded_message: str
 

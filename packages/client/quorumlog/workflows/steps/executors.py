@@ -28,7 +28,7 @@ class Jobs:
         self._step = step
         self._task: asyncio.Task[Any] | None = None
         self._jobs: dict[Future[Any], asyncio.Future[Any]] = {}
-        """Those that may be running, each with the future that the step has got for it."""
+        """The jobs that may be running, each with the future that the step has got for it."""
         self._is_cancel_deferred = False
 
     def __enter__(self) -> Self:

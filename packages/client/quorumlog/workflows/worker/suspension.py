@@ -63,9 +63,9 @@ class Suspender:
         self._after_s = after_s
         self._loop = asyncio.get_running_loop()
         self._changed: dict[Execution, None] = {}
-        """Those that have made progress since the last sweep."""
+        """The executions that have made progress since the last sweep."""
         self._working: dict[Execution, float] = {}
-        """Those that do more than wait: since when each is between two steps, or infinity."""
+        """The executions that do more than wait: since when each is between two steps, or infinity."""
         self._waiting: OrderedDict[Execution, float] = OrderedDict()
         """The candidates, oldest first: since when each waits."""
         self._timer: asyncio.TimerHandle | None = None

@@ -82,7 +82,7 @@ class Settings(NamedTuple):
     threads_max: float = inf
     """How many of its workflows may have begun, if each needs a thread."""
     hide_values: Mapping[str, bool] = {}
-    """For the functions that state it. The name "" stands for all others."""
+    """The setting for each function that has one. The name "" stands for all others."""
 
 
 class Worker(ServiceClient):
@@ -391,8 +391,7 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
                 raise Cancelled from None
             execution.fail(Halted(f"an argument that it was started with is {error}"))
         execution.arguments = (*args, *kwargs.values())
-        generation = claimed.get("generation", 0)  # a barrier must tell the runs of `continue_as_new` apart
-        branch = Branch(execution, execution.replay.root, f"g{generation}-" if generation else "")
+        branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
         return await branch.run(lambda: function(Run(branch), *args, **kwargs))
 
     return execution.run(call, result_type(function or call), cancel_child)
@@ -402,3 +401,8 @@ async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -
     """Wait for the answers to claims. Until then, a heartbeat would only bring the same hints."""
     done, _ = await asyncio.wait(claims, timeout=timeout_s) if claims else ((), ())
     return any(not claim.cancelled() and claim.result() for claim in done)
+
+
+def _prefix(generation: int) -> str:
+    """Return the prefix of step ids. A barrier must tell the runs of `continue_as_new` apart."""
+    return f"g{generation}-" if generation else ""
