@@ -154,7 +154,7 @@ async def test_the_calls_of_each_kind_of_transaction_are_signed(service: Service
             await branches.call(do)
         await service.expect("POST xa action", "POST xa commit")
 
-        flows = Workflows("shop", service.coordinator, signing_secret=SECRET).anew(1)
+        flows = Workflows("shop", service.coordinator, signing_secret=SECRET).clone(1)
 
         @flows.workflow
         async def order(run: Run) -> None:

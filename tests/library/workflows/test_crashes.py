@@ -74,7 +74,7 @@ class PlainShop(Shop):
             run.step(self.tell)
             return [first, other, str(run.uuid())[:0]]
 
-        flows = plain._flows.anew(1)
+        flows = plain._flows.clone(1)
         return flows, order._workflow.of(flows)
 
 

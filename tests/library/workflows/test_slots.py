@@ -10,7 +10,7 @@ from tests.library.workflows.world import Process, World, virtually
 
 @virtually
 async def test_a_workflow_leaves_the_queue_when_another_one_waits_for_it() -> None:
-    flows = Workflows("shop").anew(1)
+    flows = Workflows("shop").clone(1)
 
     @flows.workflow
     async def pack(run: Run) -> str:
@@ -30,7 +30,7 @@ async def test_a_workflow_leaves_the_queue_when_another_one_waits_for_it() -> No
 @virtually
 async def test_a_workflow_comes_from_a_dead_process_to_one_that_waits_for_it() -> None:
     def start() -> tuple[Workflows, ...]:
-        flows = Workflows("shop").anew(1)
+        flows = Workflows("shop").clone(1)
 
         @flows.workflow
         async def pack(run: Run) -> str:
@@ -74,7 +74,7 @@ async def test_the_end_of_a_process_does_not_wait_for_who_only_waits() -> None:
 
 @virtually
 async def test_a_workflow_that_waits_for_many_lends_one_slot() -> None:
-    flows = Workflows("shop").anew(3)
+    flows = Workflows("shop").clone(3)
     packing, most = 0, 0
 
     @flows.workflow
@@ -99,7 +99,7 @@ async def test_a_workflow_that_waits_for_many_lends_one_slot() -> None:
 
 @virtually
 async def test_a_workflow_needs_attention_while_waiting_ones_have_all_threads() -> None:
-    world, flows = World(), Workflows("shop").anew(2)
+    world, flows = World(), Workflows("shop").clone(2)
 
     @flows.workflow(suspend=False)
     async def order(run: Run) -> None:

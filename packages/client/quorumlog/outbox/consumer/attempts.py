@@ -184,7 +184,7 @@ async def _discard(answer: Awaitable[Any]) -> None:
 def _required_arguments(function: Callable[..., Any]) -> int:
     """Return with how many positional arguments the function is called: 2, or 3 if it needs them."""
     for count in (2, 3):
-        if parameters_of(function).accepts(count):
+        if callable(function) and parameters_of(function).accepts(count):
             return count
     raise TypeError("a consumer's function takes (handle, payload), or (handle, payload, message)")
 
