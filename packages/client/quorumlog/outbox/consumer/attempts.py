@@ -181,7 +181,7 @@ async def _discard(answer: Awaitable[Any]) -> None:
     await answer
 
 
-def _required_arguments(function: Callable[..., Any]) -> int:
+def _required_arguments(function: object) -> int:
     """Return with how many positional arguments the function is called: 2, or 3 if it needs them."""
     for count in (2, 3):
         if callable(function) and parameters_of(function).accepts(count):
