@@ -6,6 +6,9 @@ from __future__ import annotations
 class StateError(Exception):
     """The state on this member's disk cannot be used."""
 
+    suggests_replacement = False
+    """Whether the message advises to replace this member with an empty one."""
+
 
 class StateCorrupt(StateError):
     """LevelDB's files under `path` cannot be trusted.
@@ -45,6 +48,8 @@ class StateFailed(StateError):
 
 class HistoriesDiverged(StateError):
     """A received snapshot lacks writes that this member has applied. Nothing was changed."""
+
+    suggests_replacement = True
 
     def __init__(self, path: str, revision: int) -> None:
         super().__init__(

@@ -2,17 +2,30 @@
 
 A file of CAs may hold several, for example the old and the new one during a rotation. Issuers are matched by
 name and key identifier, as OpenSSL does. No signature is verified, so this must never grant access.
+
+The few fields are read here, and not by `cryptography`. That rejects certificates which OpenSSL accepts, for
+example with trust settings or an irregular extension, and their expiry would go unnoticed.
 """
 
 from __future__ import annotations
 
+import base64
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import datetime
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-_PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----[^-]*-----END [A-Z0-9 ]*-----")
+_PEM: Final = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]*)-----END")
+_UTC_TIME: Final = 0x17
+_SEQUENCE: Final = 0x30
+_LONG_FORM: Final = 0x80
+_EXTENSIONS: Final = 0xA3
+_KEY_IDENTIFIER: Final = 0x80
+_COMMON_NAME: Final = bytes.fromhex("550403")
+_SUBJECT_KEY_ID: Final = bytes.fromhex("551d0e")
+_AUTHORITY_KEY_ID: Final = bytes.fromhex("551d23")
 _BY_EXPIRY: Final = attrgetter("expires_s")
 
 
@@ -23,8 +36,9 @@ class Certificate(NamedTuple):
     subject: bytes
     issuer: bytes
     key: bytes
-    key_id: bytes | None
-    issuer_key_id: bytes | None
+    key_id: bytes
+    issuer_key_id: bytes
+    """Like `key_id`, empty if it has none."""
 
     def is_issued_by(self, other: Certificate) -> bool:
         has_other_key = self.issuer_key_id and other.key_id and self.issuer_key_id != other.key_id
@@ -33,29 +47,10 @@ class Certificate(NamedTuple):
 
 def from_pem(pem: bytes) -> list[Certificate]:
     """Return the certificates of a PEM file in their order, except those that cannot be parsed."""
-    # Imported late: it takes 40 ms and 10 MB, which a process without TLS does not need.
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-    def parse(certificate: x509.Certificate) -> Certificate:
-        extensions = {type(each.value): each.value for each in certificate.extensions}
-        own, issuers = extensions.get(x509.SubjectKeyIdentifier), extensions.get(x509.AuthorityKeyIdentifier)
-        names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-        return Certificate(
-            expires_s=certificate.not_valid_after_utc.timestamp(),
-            common_name=str(names[-1].value) if names else "",
-            subject=certificate.subject.public_bytes(),
-            issuer=certificate.issuer.public_bytes(),
-            key=certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
-            key_id=own and own.key_identifier,
-            issuer_key_id=issuers and issuers.key_identifier,
-        )
-
     found = []
     for block in _PEM.findall(pem):
-        with suppress(ValueError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension):
-            found.append(parse(x509.load_pem_x509_certificate(block)))
+        with suppress(ValueError):
+            found.append(_parse(base64.b64decode(block)))
     return found
 
 
@@ -82,3 +77,55 @@ def next_to_expire(authorities: Sequence[Certificate], now_s: float) -> Certific
     renewed = {(each.subject, each.key): each for each in sorted(authorities, key=_BY_EXPIRY)}.values()
     valid = [each for each in renewed if each.expires_s > now_s]
     return min(valid, key=_BY_EXPIRY) if valid else max(renewed, key=_BY_EXPIRY)
+
+
+def _parse(der: bytes) -> Certificate:
+    """Parse a certificate in DER. Raises ValueError."""
+    (_, certificate), *_ = _elements(der)
+    (_, signed), *_ = _elements(certificate)
+    _algorithm, issuer, validity, subject, key = _tagged(signed, _SEQUENCE)
+    _not_before, (tag, not_after) = _elements(validity)
+    year = "%y" if tag == _UTC_TIME else "%Y"
+    extensions = {
+        identifier: content
+        for wrapped in _tagged(signed, _EXTENSIONS)
+        for listed in _tagged(wrapped, _SEQUENCE)
+        for identifier, value in _by_identifier(listed)
+        for _, content in _elements(value)
+    }
+    names = dict(pair for _, part in _elements(subject) for pair in _by_identifier(part))
+    return Certificate(
+        expires_s=datetime.strptime(not_after.decode(), f"{year}%m%d%H%M%S%z").timestamp(),
+        common_name=names.get(_COMMON_NAME, b"").decode(errors="replace"),
+        subject=subject,
+        issuer=issuer,
+        key=key,
+        key_id=extensions.get(_SUBJECT_KEY_ID, b""),
+        issuer_key_id=next(_tagged(extensions.get(_AUTHORITY_KEY_ID, b""), _KEY_IDENTIFIER), b""),
+    )
+
+
+def _tagged(encoded: bytes, wanted: int) -> Iterator[bytes]:
+    return (content for tag, content in _elements(encoded) if tag == wanted)
+
+
+def _by_identifier(encoded: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the object identifier and the value of each attribute or extension."""
+    for _, entry in _elements(encoded):
+        (_, identifier), *_, (_, value) = _elements(entry)
+        yield identifier, value
+
+
+def _elements(encoded: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the tag and the content of each of the consecutive DER elements."""
+    end = 0
+    while end < len(encoded):
+        tag, length = encoded[end : end + 2]
+        start = end + 2
+        if length & _LONG_FORM:
+            start += length - _LONG_FORM
+            length = int.from_bytes(encoded[end + 2 : start])
+        end = start + length
+        if end > len(encoded):
+            raise ValueError("an element is cut off")
+        yield tag, encoded[start:end]

@@ -32,10 +32,6 @@ logger = logging.getLogger("quorumlog.serve")
 EXIT_OK: Final = 0
 EXIT_CONFIG: Final = 2
 
-
-_ADD_AGAIN: Final = "add it again"
-"""The library gives this advice if a member has lost its data."""
-
 _VIOLATION_HELP: Final = (
     "This is a bug in this program. Writes that were not answered may or may not have been applied. "
     "What to do: report it with the log of this member, and start it again"
@@ -111,7 +107,8 @@ def run(args: argparse.Namespace) -> int:
         _complain(f"{error}{_port_help(config, error.address_in_use)}")
         return EXIT_FATAL
     except (RaftError, StateError, OSError) as error:
-        _complain(f"{error}{_lost_help(config) if _ADD_AGAIN in str(error) else ''}")
+        is_lost = not isinstance(error, OSError) and error.suggests_replacement
+        _complain(f"{error}{_lost_help(config) if is_lost else ''}")
         return EXIT_FATAL
     except InvariantViolation as error:
         logger.critical("an internal invariant was violated", exc_info=error)

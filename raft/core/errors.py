@@ -63,6 +63,8 @@ class RaftError(Exception):
     """True if the same call may succeed later, here or at another member."""
     applied: ClassVar[Applied] = "no"
     """Whether the write that caused this error took effect."""
+    suggests_replacement = False
+    """Whether the message advises to replace this member with an empty one."""
 
     def because_of(self, cause: BaseException | None) -> Self:
         """Set the cause, as `raise ... from cause` does, for an error that a future will raise."""
@@ -180,6 +182,8 @@ class MemberRemoved(RaftError):
 class LogsDiverged(RaftError):
     """Another member's log differs from the committed part of this one. Fatal: there are two histories, and a
     person must decide which one to keep."""
+
+    suggests_replacement = True
 
     def __init__(self, index: LogIndex, own_id: NodeId, other: NodeId) -> None:
         super().__init__(

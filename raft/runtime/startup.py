@@ -21,6 +21,7 @@ from raft.runtime.config import NodeConfig
 from raft.runtime.membership.members import Members, initial_membership
 from raft.runtime.state_machine import StateMachine, can_snapshot
 from raft.storage.directory import COPY_NAME, DataDirectory
+from raft.storage.errors import StateAheadOfLog
 from raft.storage.log_store import LogStore
 from raft.transport.address import stored_address_of
 from raft.transport.copies import CopyCheck
@@ -164,7 +165,7 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> S
     is_recovering = _has_lost_data(log, membership, node_id, directory.log_path)
     is_ahead = is_state_ahead(log, applied_index)
     if applied_index > log.last_index and not is_ahead:
-        raise StorageError(
+        raise StateAheadOfLog(
             f"the state machine has applied entry {applied_index}, but the log in "
             f"{directory.log_path} holds {log.first_index} to {log.last_index}. What to do: if the "
             "two were not mixed up, keep them aside, remove this member from the cluster and add it again"

@@ -45,6 +45,7 @@ from raft.storage.errors import (
     IncarnationMismatch,
     LostDurableData,
     TooManyPeers,
+    UnexpectedId,
     WrongIdentity,
 )
 from raft.storage.high_water import HIGH_WATER_NAME
@@ -489,7 +490,7 @@ def _identity(
         ("node", identity.node_id, node_id),
     ):
         if expected is not None and found != expected:
-            raise WrongIdentity(
+            raise UnexpectedId(
                 f"{file} says that this is the data of {label} {found:x}, but {label} {expected:x} was asked "
                 "for. What to do: give each node its own data directory, and the initial cluster that it was "
                 f"first started with; if this node was removed and added under a new id, {REPLACE_MEMBER}"

@@ -18,6 +18,8 @@ REPLACE_MEMBER = (
 class CorruptLog(StorageError):
     """Synced bytes of the log have changed. Nothing was modified."""
 
+    suggests_replacement = True
+
     def __init__(self, path: str, offset: int, reason: str) -> None:
         super().__init__(f"{path} is corrupt at byte {offset}: {reason}. What to do: {REPLACE_MEMBER}")
         self.path = path
@@ -27,6 +29,8 @@ class CorruptLog(StorageError):
 class MissingSegment(StorageError):
     """A file of the log is missing."""
 
+    suggests_replacement = True
+
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path} is missing: {reason}. What to do: put the file back, or {REPLACE_MEMBER}")
         self.path = path
@@ -34,6 +38,8 @@ class MissingSegment(StorageError):
 
 class WrongSegment(StorageError):
     """A file of the log belongs to another node, or has the name of another file."""
+
+    suggests_replacement = True
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(
@@ -56,6 +62,8 @@ class FormatTooNew(StorageError):
 class LostDurableData(StorageError):
     """The log lacks data that was durable once, and too little is left to recover from (recovery.py). If the
     member started, it could vote twice."""
+
+    suggests_replacement = True
 
     def __init__(self, paths: tuple[str, ...], reason: str) -> None:
         super().__init__(
@@ -80,8 +88,22 @@ class WrongIdentity(StorageError):
     """The data directory belongs to another node or another cluster."""
 
 
+class UnexpectedId(WrongIdentity):
+    """The directory's node id or cluster id is not the configured one."""
+
+    suggests_replacement = True
+
+
+class StateAheadOfLog(StorageError):
+    """The state machine has applied entries that the log does not have."""
+
+    suggests_replacement = True
+
+
 class CorruptIdentity(StorageError):
     """A small file beside the log cannot be read, or identity.json is missing although there is a log."""
+
+    suggests_replacement = True
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}. What to do: restore this file from a copy, or {REPLACE_MEMBER}")

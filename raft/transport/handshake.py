@@ -42,7 +42,7 @@ from raft.pb import peer_pb2 as pb
 from raft.release import OUTDATED, why_incompatible
 from raft.transport import codec
 from raft.transport.codec import HandshakeReply
-from raft.transport.interface import IdentityRefused, Peer, SecondCluster, TransportStats
+from raft.transport.interface import OtherDisk, Peer, SecondCluster, TransportStats
 from raft.transport.options import PIPE_PATH, LocalMember, TransportOptions, channel_to
 from raft.transport.outsiders import OutsiderKind
 from raft.transport.unlisted_peers import UnlistedPeers
@@ -223,7 +223,7 @@ def _error_of(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
     text = f"{address}: refused: {refusal.text}"
     match refusal.refusal:
         case pb.REFUSAL_INCARNATION:
-            return IdentityRefused(f"{peer} refuses this member: {_OTHER_DISK_ADVICE}")
+            return OtherDisk(f"{peer} refuses this member: {_OTHER_DISK_ADVICE}")
         case pb.REFUSAL_REMOVED:
             return MemberRemoved(
                 f"this member was removed from the cluster, says {peer}. To have it back, keep its data "

@@ -266,6 +266,12 @@ class IdentityRefused(RaftError):
     """
 
 
+class OtherDisk(IdentityRefused):
+    """Another member knows this one with a different data directory. Fatal."""
+
+    suggests_replacement = True
+
+
 class CopyOfMember(IdentityRefused):
     """This process runs with a copy of a member's data directory, and that member has answered at its
     address. Fatal. The directory records it, so that later starts fail too, until the member list names this

@@ -223,8 +223,8 @@ class RefusedWatches:
     As in etcd, the stream stays open, and each create request gets a response that is both `created` and
     `canceled`, with the error as its reason. jetcd logs in again only after such a response: it takes the
     status UNAUTHENTICATED as final. It then half-closes the stream, and resumes the watch on another one
-    after half a second. So a half-closed stream ends at once: jetcd would take a later end for a failure of the
-    resumed watch, resume that a second time, and get each event twice.
+    after half a second. So a half-closed stream ends at once: jetcd would take a later end for a failure of
+    the resumed watch, resume that a second time, and get each event twice.
 
     A JSON client can send nothing more, so its stream ends with the error after the first refusal.
     """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -136,6 +137,25 @@ def test_the_metrics_of_earlier_releases_follow_the_chain(files):
 def test_what_cannot_be_parsed_is_skipped():
     broken = b"-----BEGIN CERTIFICATE-----\nMAMCAQE=\n-----END CERTIFICATE-----\n"
     assert [each.common_name for each in from_pem(broken + pem([SHORT]))] == ["intermediate"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "-addext nameConstraints=permitted;IP:127.0.0.1/255.0.0.0",
+        "-addext keyUsage=encipherOnly,digitalSignature",
+        "-set_serial 0",
+    ],
+)
+@pytest.mark.parametrize("conversion", ["", "-addtrust serverAuth"])
+def test_whatever_openssl_accepts_is_read(tmp_path, options, conversion):
+    def openssl(words, data=None):
+        command = ["openssl", *words.split()]
+        return subprocess.run(command, input=data, cwd=tmp_path, capture_output=True, check=True).stdout
+
+    made = openssl(f"req -x509 -newkey ed25519 -nodes -keyout key -subj /CN=ca -days 9 {options}")
+    [certificate] = from_pem(openssl(f"x509 {conversion}", made))
+    assert (certificate.common_name, days(certificate.expires_s)) == ("ca", 9)
 
 
 def test_doctor_names_a_shared_ca_once(files):
