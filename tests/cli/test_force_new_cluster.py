@@ -26,7 +26,7 @@ from quorumlog_server.member.data_directory import open_directory
 from raft import DataDirectory, InitialMember, StorageError, WrongIdentity, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState, Membership
 from raft.runtime.membership.members import encode_details
-from raft.storage import open_log
+from raft.storage.recovery import open_log
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.members import config
 from tests.support.raft.logs import SMALL, change, make_append, write

@@ -16,7 +16,8 @@ from quorumlog_cli.main import main
 from raft import DataDirectory, InitialMember
 from raft.common.origin import ORIGIN_BYTES
 from raft.core.types import Entry, EntryKind, HardState
-from raft.storage import LogStore, open_log
+from raft.storage.log_store import LogStore
+from raft.storage.recovery import open_log
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.kvstore.files import flip
 from tests.support.raft.logs import SMALL, make_append, make_entries, write

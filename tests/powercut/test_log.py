@@ -17,7 +17,8 @@ from raft.runtime import native_worker
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.stats import NodeStats
 from raft.runtime.worker import ThreadWorker
-from raft.storage import LogOptions, OsDisk
+from raft.storage.disk import OsDisk
+from raft.storage.log_store import LogOptions
 from tests.powercut.crash import FileSystem, crash_states, materialise
 from tests.powercut.disk import Disk
 from tests.powercut.hunt import ROOT, RUN_TIMEOUT_S, scratch_directory

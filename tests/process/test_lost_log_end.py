@@ -10,7 +10,8 @@ import pytest
 
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.history.rpc import Rpc
-from raft.storage import DataDirectory, OsDisk
+from raft.storage.directory import DataDirectory
+from raft.storage.disk import OsDisk
 from raft.storage.high_water import HighWater
 from raft.storage.recovery import LogScan, close_files, scan_log
 from raft.storage.segment import segment_path

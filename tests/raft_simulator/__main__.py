@@ -19,9 +19,8 @@ import sys
 import time
 from dataclasses import replace
 
-from raft.testing.__main__ import make_parser, positive
 from raft.testing.faults.parts import PARTS
-from raft.testing.simulator import Result
+from raft.testing.simulator import STEPS, Result
 from raft.testing.trace import TextTrace
 from tests.raft_simulator.case import Case
 from tests.raft_simulator.minimise import minimise
@@ -60,8 +59,28 @@ def main(arguments: list[str] | None = None) -> int:
         return 130
 
 
+def seed_range(text: str) -> range:
+    low, colon, high = text.partition(":")
+    if not (colon and low.isdecimal() and high.isdecimal() and int(low) < int(high)):
+        raise argparse.ArgumentTypeError(f"{text!r} is not A:B with A < B")
+    return range(int(low), int(high))
+
+
+def positive(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number above 0")
+    return int(text)
+
+
 def _parse(arguments: list[str] | None) -> argparse.Namespace:
-    parser = make_parser("python -m tests.raft_simulator")
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.raft_simulator",
+        description="Simulates Raft clusters with faults: one seed is one run, the same each time.",
+    )
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--seeds", type=seed_range, default=range(100), metavar="A:B", help="seeds A to B-1")
+    which.add_argument("--seed", type=int, metavar="N", help="one seed")
+    parser.add_argument("--steps", type=positive, default=STEPS, help=f"steps of each run ({STEPS})")
     parser.add_argument("--jobs", type=positive, default=os.cpu_count() or 1, help="worker processes")
     parser.add_argument("--plant", dest="bug", metavar="NAME", help="run with this planted bug")
     parser.add_argument(

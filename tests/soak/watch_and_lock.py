@@ -3,7 +3,7 @@ their state, while history is compacted.
 
 The run has parts of a minute. After each part the faults stop. Then everybody who waits for a lock must get
 it, all leases must end, and each watch must have everything. One watch of all keys gives the past of the
-store (kvstore.checking.changes), with which all the rest is compared:
+store (tests.soak.changes), with which all the rest is compared:
 
 * No watch has missed an event, got one twice, or in a wrong order.
 * What was acknowledged happened, at the revision of the answer. What was refused did not. Reads fit.

@@ -1,6 +1,6 @@
 """Compares what clients were told with what happened.
 
-A watch of all keys gives the past of the store (kvstore.checking.changes). All the rest must fit that.
+A watch of all keys gives the past of the store (tests.soak.changes). All the rest must fit that.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.checking.changes import Change, Past, by_revision, difference
+from kvstore.checking.changes import Change
+from tests.soak.changes import Past, by_revision, difference
 
 if TYPE_CHECKING:
     from kvstore.client import KeyValue

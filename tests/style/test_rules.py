@@ -105,7 +105,7 @@ GOOD: list[tuple[Rule, str, str]] = [
     (rules.no_import_of_tests, "tests/a.py", "import pytest\n"),
     (rules.no_code_from_data, "raft/a.py", "run(['ls'], shell=False)\nmodel.eval()\n"),
     (rules.no_print_in_libraries, "quorumlog_cli/main.py", "print('x')\n"),
-    (rules.no_print_in_libraries, "raft/testing/__main__.py", "print('x')\n"),
+    (rules.no_print_in_libraries, "quorumlog_cli/__main__.py", "print('x')\n"),
     (rules.messages_name_what_is_installed, "raft/a.py", '"""See docs/raft/embedding.md."""\n'),
     (rules.no_unfinished_work, "README.md", "a hackathon, and no word to do with it\n"),
     (rules.no_machine_paths, "raft/a.py", "p = 'proto/wor|k/x'  # https://example.net/wor|k/\n"),

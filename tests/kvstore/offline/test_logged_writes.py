@@ -18,7 +18,7 @@ from kvstore.pb.command_pb2 import PutsRequest, TxnsRequest
 from raft import DataDirectory, InitialMember, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState
 from raft.runtime.offline_log import logged_commands
-from raft.storage import open_log
+from raft.storage.recovery import open_log
 from tests.support.raft.logs import SMALL, change, make_append, voters, write
 
 MEMBERS = {0xA1: InitialMember("n1", ("http://127.0.0.1:2380",))}

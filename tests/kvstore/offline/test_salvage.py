@@ -22,7 +22,7 @@ from kvstore.snapshots.restore import restore_state
 from kvstore.store import Store, open_or_rebuild
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState
-from raft.storage import open_log
+from raft.storage.recovery import open_log
 from tests.support.kvstore.files import flip, tables
 from tests.support.kvstore.helpers import compact_request, fill, sweep_all
 from tests.support.kvstore.replicas import command_of

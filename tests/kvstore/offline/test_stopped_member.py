@@ -20,7 +20,7 @@ from kvstore.storage.errors import StateFailed
 from kvstore.store import Store
 from raft import Command, DataDirectory, InitialMember, StorageError, inspect_directory
 from raft.core.types import Entry, EntryKind, HardState, Membership
-from raft.storage import open_log
+from raft.storage.recovery import open_log
 from tests.support.kvstore.files import active_slot
 from tests.support.raft.logs import SMALL, make_append, write
 

@@ -9,7 +9,7 @@ import pytest
 from raft.json_machine.outcomes import FAILURES_KEPT_MAX, Outcomes
 from raft.json_machine.vote_files import SECTOR_BYTES, VoteFiles
 from raft.json_machine.votes import Vote
-from raft.storage import OsDisk
+from raft.storage.disk import OsDisk
 from raft.storage.json_file import read_json
 
 

@@ -12,7 +12,8 @@ import pytest
 
 import raft
 from raft.core.messages import StateReport
-from raft.storage import OsDisk, descriptors
+from raft.storage import descriptors
+from raft.storage.disk import OsDisk
 from raft.transport.memory_network import DROP
 from tests.raft.runtime.job_cluster import Jobs, new
 from tests.support.raft.cluster import until

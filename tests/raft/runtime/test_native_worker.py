@@ -17,8 +17,8 @@ from raft.core.errors import InvariantViolation, StorageError
 from raft.core.types import HardState
 from raft.runtime import native_worker
 from raft.runtime.worker import run_in
-from raft.storage import LogOptions, OsDisk
-from raft.storage.log_store import STAGED_BYTES_MAX
+from raft.storage.disk import OsDisk
+from raft.storage.log_store import STAGED_BYTES_MAX, LogOptions
 from tests.support.ports import free_port
 from tests.support.raft.logs import change, image, make_append, make_entries, open_log, voters, write
 

@@ -8,14 +8,10 @@ import pytest
 
 from raft.core.errors import Compacted, InvariantViolation, StorageError
 from raft.core.types import HardState
-from raft.storage import (
-    CorruptLog,
-    LogOptions,
-    MissingSegment,
-    SegmentSpan,
-    compactable_index,
-)
+from raft.storage.compaction import SegmentSpan, compactable_index
+from raft.storage.errors import CorruptLog, MissingSegment
 from raft.storage.high_water import HighWater
+from raft.storage.log_store import LogOptions
 from raft.storage.record import Part, RecordType, TruncatedPrefix, encode_truncated_prefix
 from tests.support.raft.logs import (
     DIRECTORY,

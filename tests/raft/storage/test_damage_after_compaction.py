@@ -14,7 +14,9 @@ import pytest
 
 from raft.core.errors import StorageError
 from raft.core.types import Entry, HardState
-from raft.storage import CorruptLog, LogStore, LostDurableData, MemoryDisk, MissingSegment, WrongSegment
+from raft.storage.errors import CorruptLog, LostDurableData, MissingSegment, WrongSegment
+from raft.storage.log_store import LogStore
+from raft.storage.memory_disk import MemoryDisk
 from tests.support.raft.logs import (
     DIRECTORY,
     SMALL,

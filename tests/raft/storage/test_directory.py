@@ -17,22 +17,21 @@ import pytest
 from raft.core.errors import RaftError, StorageError
 from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, encode_membership
 from raft.core.types import Membership
-from raft.storage import (
+from raft.storage import directory as directory_module
+from raft.storage.directory import DataDirectory, InitialMember
+from raft.storage.errors import (
     CorruptIdentity,
-    DataDirectory,
     DataDirectoryLocked,
     FormatTooNew,
-    Identity,
     IncarnationMismatch,
-    InitialMember,
     LostDurableData,
-    MemoryDisk,
     TooManyPeers,
     WrongIdentity,
-    open_log,
 )
-from raft.storage import directory as directory_module
 from raft.storage.inspection import inspect_directory
+from raft.storage.memory_disk import MemoryDisk
+from raft.storage.record import Identity
+from raft.storage.recovery import open_log
 from tests.support.raft.logs import SMALL, clone, crashed, make_append, make_entries, write
 
 PATH = "/data/n1"
@@ -259,7 +258,7 @@ def test_on_a_real_disk(tmp_path: Path):
 
 HOLDER = """
 import sys
-from raft.storage import DataDirectory
+from raft.storage.directory import DataDirectory
 directory = DataDirectory.open(sys.argv[1], cluster_id=0xC1, node_id=0xA1, members={})
 print("held", flush=True)
 sys.stdin.readline()

@@ -9,7 +9,8 @@ import pytest
 
 from raft.core.errors import StorageError
 from raft.core.types import HardState
-from raft.storage import LogStore, MemoryDisk
+from raft.storage.log_store import LogStore
+from raft.storage.memory_disk import MemoryDisk
 from tests.support.raft.logs import (
     Image,
     crashed,

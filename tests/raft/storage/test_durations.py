@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from raft.storage import MemoryDisk, log_store
+from raft.storage import log_store
 from raft.storage.durations import BOUNDS_S, Durations
+from raft.storage.memory_disk import MemoryDisk
 from tests.support.raft.logs import make_append, make_entries, open_log
 
 

@@ -9,8 +9,9 @@ import pytest
 
 from raft.core.errors import StorageError
 from raft.core.types import HardState
-from raft.storage import CorruptIdentity, FormatTooNew, LostDurableData, MemoryDisk
+from raft.storage.errors import CorruptIdentity, FormatTooNew, LostDurableData
 from raft.storage.high_water import _SLOT, SLOT_BYTES, HighWater, Mark, encode_slot
+from raft.storage.memory_disk import MemoryDisk
 from tests.support.raft.logs import DIRECTORY, clone, make_append, make_entries, open_log, write
 
 PATH = f"{DIRECTORY}/high-water"

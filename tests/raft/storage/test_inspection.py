@@ -12,26 +12,22 @@ import pytest
 
 from raft.core.errors import StorageError
 from raft.core.types import Entry, EntryKind, HardState
-from raft.storage import (
-    CorruptLog,
-    DataDirectory,
-    Disk,
-    Identity,
-    InitialMember,
-    MemoryDisk,
-    inspection,
-    open_log,
-)
+from raft.storage import inspection
+from raft.storage.directory import DataDirectory, InitialMember
+from raft.storage.disk import Disk
+from raft.storage.errors import CorruptLog
 from raft.storage.high_water import HIGH_WATER_NAME
 from raft.storage.inspection import Inspection, Verdict, inspect_directory
+from raft.storage.memory_disk import MemoryDisk
 from raft.storage.record import (
     FORMAT_VERSION,
+    Identity,
     RecordType,
     SegmentHeader,
     encode_record,
     encode_segment_header,
 )
-from raft.storage.recovery import LogScan
+from raft.storage.recovery import LogScan, open_log
 from tests.support.raft.logs import (
     SMALL,
     change,

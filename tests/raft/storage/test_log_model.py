@@ -12,7 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from raft.core.errors import StorageError
 from raft.core.membership_codec import decode_membership
 from raft.core.types import Entry, EntryKind, HardState, Membership
-from raft.storage import LogOptions, LogStore, MemoryDisk
+from raft.storage.log_store import LogOptions, LogStore
+from raft.storage.memory_disk import MemoryDisk
 from tests.support.raft.logs import UNKNOWN, change, image, make_append, make_entries, open_log, voters
 
 OPTIONS = LogOptions(segment_bytes=2048, record_bytes_target=150, prepare_bytes=700)

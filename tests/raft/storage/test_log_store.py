@@ -9,8 +9,10 @@ import pytest
 
 from raft.core.errors import Compacted, ConfigError, InvariantViolation, StorageError, Unavailable
 from raft.core.types import HardState, LogReader, entry_bytes
-from raft.storage import CorruptLog, LogOptions, MemoryDisk
+from raft.storage.errors import CorruptLog
 from raft.storage.high_water import HighWater, Mark
+from raft.storage.log_store import LogOptions
+from raft.storage.memory_disk import MemoryDisk
 from raft.storage.record import RecordReader, RecordType, decode_hard_state, identity_seed
 from raft.storage.segment import segment_path
 from tests.support.raft.logs import (

@@ -10,8 +10,11 @@ from raft.core.entry_codec import encode_entries
 from raft.core.errors import InvariantViolation, StorageError
 from raft.core.membership_codec import DETAILS_BYTES_MAX, MEMBERS_MAX, encode_membership
 from raft.core.types import Entry, EntryKind, HardState, Membership, SnapshotMeta
-from raft.storage import CorruptLog, LogStore, MemoryDisk, log_store, record
+from raft.storage import log_store, record
+from raft.storage.errors import CorruptLog
+from raft.storage.log_store import LogStore
 from raft.storage.membership_history import MembershipHistory
+from raft.storage.memory_disk import MemoryDisk
 from raft.storage.record import (
     RECORD_PAYLOAD_BYTES_MAX,
     Part,

@@ -8,7 +8,8 @@ import random
 
 import pytest
 
-from raft.storage import Disk, MemoryDisk
+from raft.storage.disk import Disk
+from raft.storage.memory_disk import MemoryDisk
 
 SEEDS = range(200)
 

@@ -15,7 +15,8 @@ import pytest
 from raft.core.errors import StorageError
 from raft.core.ready import StorageAppend
 from raft.core.types import Entry, HardState
-from raft.storage import Disk, OsDisk, open_log
+from raft.storage.disk import Disk, OsDisk
+from raft.storage.recovery import open_log
 from tests.support.raft.logs import IDENTITY, SMALL, image, make_append, make_entries, write
 
 
@@ -174,7 +175,8 @@ def test_killed_in_the_middle_of_compaction(tmp_path: Path):
     script = (
         "import sys\n"
         "from raft.core.types import HardState\n"
-        "from raft.storage import OsDisk, open_log\n"
+        "from raft.storage.disk import OsDisk\n"
+        "from raft.storage.recovery import open_log\n"
         "from tests.support.raft.logs import IDENTITY, SMALL, compact, make_append, make_entries, write\n"
         "log = open_log(OsDisk(), sys.argv[1], IDENTITY, SMALL)\n"
         "while True:\n"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from raft.core.types import HardState
-from raft.storage import Identity, MemoryDisk
+from raft.storage.memory_disk import MemoryDisk
 from raft.storage.record import (
     FRAME_BYTES,
     RECORD_PAYLOAD_BYTES_MAX,
+    Identity,
     RecordReader,
     RecordType,
     SegmentHeader,

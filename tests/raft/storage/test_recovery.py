@@ -11,20 +11,13 @@ import pytest
 from raft.core.entry_codec import encode_entries
 from raft.core.errors import StorageError
 from raft.core.types import Entry, EntryKind, HardState
-from raft.storage import (
-    CorruptLog,
-    FormatTooNew,
-    Identity,
-    LogOptions,
-    LogStore,
-    LostDurableData,
-    MemoryDisk,
-    MissingSegment,
-    OsDisk,
-    WrongSegment,
-)
+from raft.storage.disk import OsDisk
+from raft.storage.errors import CorruptLog, FormatTooNew, LostDurableData, MissingSegment, WrongSegment
+from raft.storage.log_store import LogOptions, LogStore
+from raft.storage.memory_disk import MemoryDisk
 from raft.storage.record import (
     FORMAT_VERSION,
+    Identity,
     RecordType,
     SegmentHeader,
     encode_record,

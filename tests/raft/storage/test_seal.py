@@ -8,7 +8,8 @@ import random
 import pytest
 
 from raft.core.types import HardState
-from raft.storage import LogStore, MemoryDisk
+from raft.storage.log_store import LogStore
+from raft.storage.memory_disk import MemoryDisk
 from raft.testing.world.disk import PowerCut, PowerCutDisk
 from tests.support.raft.logs import (
     SMALL,

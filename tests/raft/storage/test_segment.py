@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from raft.storage import MemoryDisk
 from raft.storage.disk import OsDisk
+from raft.storage.memory_disk import MemoryDisk
 from raft.storage.segment import (
     SegmentAllocator,
     list_segments,

@@ -8,8 +8,10 @@ import pytest
 
 from raft.core.errors import InvariantViolation, StorageError
 from raft.core.types import HardState, Membership
-from raft.storage import LogStore, LostDurableData, MemoryDisk
+from raft.storage.errors import LostDurableData
 from raft.storage.high_water import HighWater
+from raft.storage.log_store import LogStore
+from raft.storage.memory_disk import MemoryDisk
 from tests.support.raft.logs import (
     DIRECTORY,
     Image,

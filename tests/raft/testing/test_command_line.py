@@ -7,7 +7,6 @@ import re
 
 import pytest
 
-from raft.testing.__main__ import main as installed_main
 from raft.testing.simulator import Result, Simulation, run_seed
 from tests.raft_simulator.__main__ import main
 from tests.raft_simulator.case import Case
@@ -116,16 +115,3 @@ def test_counters_that_many_seeds_never_reach_are_reported() -> None:
     summary.add([result])
     assert missing_coverage(summary) == "NEVER REACHED in 200 seeds: leaders_deposed"
     assert summary.reached_by["ticks"] == 200
-
-
-def test_the_installed_command_runs_seeds(capsys: pytest.CaptureFixture[str]) -> None:
-    assert installed_main(["--seeds", "0:2", "--steps", "50"]) == 0
-    assert capsys.readouterr().out == "2 seeds: no violation\n"
-
-
-def test_the_installed_command_fails_with_a_seed(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raft.testing.__main__.run_seed", lambda seed, steps: Result(seed, "liveness", "why"))
-    assert installed_main(["--seed", "7"]) == 1
-    assert capsys.readouterr().out.splitlines() == ["seed 7: liveness: why", "1 seeds: 1 FAILED"]

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 
 
 def simulate(*arguments: str) -> int:
-    return subprocess.call([sys.executable, "-m", "raft.testing", "--jobs", "1", *arguments])
+    return subprocess.call([sys.executable, "-m", "tests.raft_simulator", "--jobs", "1", *arguments])
 
 
 @pytest.mark.parametrize("first", range(0, 200, 25))

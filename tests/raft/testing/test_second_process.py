@@ -61,7 +61,7 @@ def test_what_is_the_same_within_one_process(function: Callable[[], object]) -> 
     runs = {7: [Applied(1, 1, None, "", "None"), Applied(2, 1, "00", first, "None")]}
     found = repeat(lambda _: Machine(function), None, runs)
     assert found is not None
-    assert (found.seed, found.what, found.index) == (7, "results", 2)
+    assert (found.seed, found.kind, found.index) == (7, "results", 2)
     assert found.first == first != found.second
 
 

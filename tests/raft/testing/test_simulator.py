@@ -39,7 +39,7 @@ def test_a_run_does_not_depend_on_the_hash_seed(seed: str) -> None:
             [
                 sys.executable,
                 "-m",
-                "raft.testing",
+                "tests.raft_simulator",
                 "--seed",
                 seed,
                 "--steps",

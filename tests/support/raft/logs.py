@@ -14,8 +14,10 @@ from raft.core.errors import Compacted, StorageError
 from raft.core.membership_codec import encode_membership
 from raft.core.ready import StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, Membership, SnapshotMeta
-from raft.storage import Disk, Identity, LogOptions, LogStore, MemoryDisk
-from raft.storage.memory_disk import _Directory, _Inode
+from raft.storage.disk import Disk
+from raft.storage.log_store import LogOptions, LogStore
+from raft.storage.memory_disk import MemoryDisk, _Directory, _Inode
+from raft.storage.record import Identity
 
 IDENTITY = Identity(cluster_id=0xC1, node_id=0xA1, incarnation=0x1234_5678_9ABC_DEF0)
 DIRECTORY = "/log"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.checking.changes import Change, Past, by_revision, difference
+from kvstore.checking.changes import Change
+from tests.soak.changes import Past, by_revision, difference
 
 PUT_A = Change(2, b"a", b"1", 2, 1)
 PUT_B = Change(3, b"b", b"2", 3, 1)
