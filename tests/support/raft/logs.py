@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import pytest
 
-from raft import storage
 from raft.core.errors import Compacted, StorageError
 from raft.core.membership_codec import encode_membership
 from raft.core.ready import StorageAppend, StorageAppendDone
 from raft.core.types import Entry, EntryKind, HardState, Membership, SnapshotMeta
+from raft.storage import recovery
 from raft.storage.disk import Disk
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.memory_disk import MemoryDisk, _Directory, _Inode
@@ -70,7 +70,7 @@ def make_append(
 def open_log(
     disk: Disk, options: LogOptions = SMALL, identity: Identity = IDENTITY, directory: str = DIRECTORY
 ) -> LogStore:
-    return storage.open_log(disk, directory, identity, options)
+    return recovery.open_log(disk, directory, identity, options)
 
 
 def write(log: LogStore, *appends: StorageAppend) -> None:
