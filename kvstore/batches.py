@@ -42,7 +42,7 @@ def encode_txn(revisions: Mapping[str, int], puts: Mapping[str, bytes], deletes:
 
 
 def encode_batch(kind: CommandKind, requests: Sequence[bytes]) -> bytes:
-    """Return the command of the kind PUTS, TXNS or WRITES that carries these serialized requests."""
+    """Encode serialized requests as one PUTS, TXNS or WRITES command."""
     if accelerated.routines is not None:
         return accelerated.routines.encode_batch(kind, requests)
     # PutsRequest, TxnsRequest and WritesRequest have the same wire format.
@@ -57,8 +57,8 @@ def split_batch(command: bytes) -> Sequence[bytes]:
 def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved: bytes) -> CommandKind | None:
     """Validate a serialized put, delete or txn, and return the kind of batch that can carry it.
 
-    Returns None unless it is certainly valid, may write, and changes only single keys that do not begin with
-    `reserved`. Without the compiled code, only plain puts and plain txns are recognized.
+    Returns None unless the request is known to be valid, may write, and changes only single keys that do not
+    begin with `reserved`. Without the compiled code, only plain puts and plain txns are recognized.
     """
     if accelerated.routines is not None:
         plain = accelerated.routines.check_write(kind, request, ops_max, reserved)
@@ -71,7 +71,7 @@ def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved:
 
 
 def _keys_of_plain_write(kind: CommandKind, data: bytes, ops_max: int) -> list[bytes]:
-    """Return the keys that a plain put or a short plain txn changes; none for any other request."""
+    """Return the keys that a plain put or a short plain txn changes; [] for any other request."""
     with suppress(DecodeError):
         if kind == CommandKind.PUT and is_plain_put(put := PutRequest.FromString(data)):
             return [put.key]

@@ -81,9 +81,7 @@ def later_kinds() -> bytes:
 
 
 PREFIXES = {kind: bytes([kind]) for kind in CommandKind}
-"""What a command of each kind begins with."""
 
 
 def encode_command(kind: CommandKind, request: bytes) -> bytes:
-    """Return the command that carries a serialized `request`."""
     return PREFIXES[kind] + request

@@ -1,11 +1,11 @@
 """The errors that the API returns to clients.
 
 Codes and messages are part of the API: Go, Node and Patroni clients compare the message, Python clients the
-code. So each is defined here once, as a `Fault`, exactly as etcd 3.5 words it. A few of our own follow at the
-end.
+code. So each is defined here once, as a `Fault`, exactly with etcd 3.5's wording. A few quorumlog-specific
+errors follow.
 
-An `ApiError` also says what etcd leaves open: whether the write was applied, and whether a retry may succeed.
-"unknown" never becomes "no" (known bug 46). The gRPC server sends both in trailers.
+An `ApiError` also reports what etcd leaves unspecified: whether the write was applied, and whether a retry
+may succeed. "unknown" never becomes "no" (known bug 46). The gRPC server sends both in trailers.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Trailers: TypeAlias = tuple[tuple[str, str], ...]
 
 
 class Code(IntEnum):
-    """gRPC status codes, by number: the services do not know the transport."""
+    """gRPC status codes, defined here so that the services do not depend on the transport."""
 
     CANCELLED = 1
     UNKNOWN = 2
@@ -74,7 +74,7 @@ class ApiError(Exception):
         self.applied: Applied = applied
         self.retryable = retryable
         self.trailers = trailers
-        """The trailers besides `applied` and `retryable`, which every error has."""
+        """Trailers in addition to `applied` and `retryable`, which every error carries."""
 
 
 class Fault(NamedTuple):
@@ -186,7 +186,7 @@ LEADER_TRANSFER_TIMEOUT = Fault(
     Code.UNKNOWN, "etcdserver: request timed out, leader transfer took too long", retryable=True
 )
 
-# Our own: etcd has no text for these.
+# Errors that etcd does not define.
 INVALID_COMPARE_OPTION = _invalid("invalid compare option")
 """A comparison or target that this release does not know. etcd treats an unknown comparison as true."""
 UNSUPPORTED_RANGE_STREAM = Fault(

@@ -1,4 +1,4 @@
-"""Ranges of keys as requests name them: from `key` up to but excluding `range_end`."""
+"""Key ranges as given in requests: from `key` up to but excluding `range_end`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ EVERY_KEY_FROM: Final = b"\0"
 """A range end that means no upper bound."""
 
 RESERVED_PREFIX: Final = b"quorumlog/tx/"
-"""The prefix of the coordinator's records, which clients hide and spare."""
+"""Key prefix of the coordinator's records, which clients hide and leave untouched."""
 
 KeyRange: TypeAlias = tuple[bytes, bytes]
 """A key and a range end."""

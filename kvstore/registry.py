@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 PREFIX: Final = b"services/"
 
 NAME_CHARACTERS_MAX: Final = 200
-"""With a suffix, it must be a valid host name."""
+"""The name plus a suffix must be a valid host name."""
 
 _NAME: Final = re.compile(r"[a-z0-9_][a-z0-9_-]{0,62}(\.[a-z0-9_][a-z0-9_-]{0,62})*")
 _ADDRESS: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+):([0-9]{1,5})")
@@ -72,14 +72,14 @@ def prefix_of(name: str) -> bytes:
 
 def instances_from(items: Iterable[tuple[bytes, bytes]]) -> tuple[ServiceInstance, ...]:
     """Parse keys and values into instances, sorted by name and address, without duplicates."""
-    found = {}
+    instances = {}
     for key, value in items:
         instance = _instance_from(key, value)
         if instance is None:
             logger.debug("%s is not an instance of a service", printable(key.decode(errors="replace")))
         else:
-            found[instance.name, instance.address] = instance
-    return tuple(found[place] for place in sorted(found))
+            instances[instance.name, instance.address] = instance
+    return tuple(instances[identity] for identity in sorted(instances))
 
 
 def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
@@ -99,6 +99,6 @@ def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
 
 
 def is_address(text: str) -> bool:
-    """Return whether a text is HOST:PORT or [IPv6]:PORT."""
-    found = _ADDRESS.fullmatch(text)
-    return found is not None and 0 < int(found[2]) < 65536
+    """Return whether `text` is HOST:PORT or [IPv6]:PORT."""
+    match = _ADDRESS.fullmatch(text)
+    return match is not None and 0 < int(match[2]) < 65536

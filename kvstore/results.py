@@ -41,18 +41,18 @@ PUT, DELETED, NOT_FOUND = range(3)
 
 
 class FirstRevision(int):
-    """The result of a batch of puts: the revision of the first. The others have the following ones."""
+    """The result of a batch of puts: the first put's revision. The rest follow consecutively."""
 
 
 class LeaderAcked:
-    """Stands for the result of a write that only the leader has acknowledged. It may never be applied."""
+    """Placeholder result for a write that only the leader has acknowledged. It may never be applied."""
 
 
 class PlainOutcome(NamedTuple):
     """The outcome of a plain txn: one that only compares, puts and deletes single keys."""
 
     before: int
-    """The revision before it."""
+    """The store's revision before the txn."""
     outcomes: bytes
     """One byte for whether the comparisons succeeded, then one per op: PUT, DELETED or NOT_FOUND."""
 
@@ -62,23 +62,22 @@ class PlainOutcome(NamedTuple):
 
     @property
     def revision(self) -> int:
-        """The revision after it."""
+        """The store's revision after the txn."""
         return self.before + (self.outcomes.count(NOT_FOUND, 1) < len(self.outcomes) - 1)
 
     def response(self) -> TxnResponse:
-        """Return the answer for a client."""
         response = TxnResponse(succeeded=self.succeeded)
         revision = self.before
         for outcome in self.outcomes[1:]:
-            answer = response.responses.add()
+            op_response = response.responses.add()
             if outcome == PUT:
                 revision = self.before + 1
-                answer.response_put.header.revision = revision
+                op_response.response_put.header.revision = revision
                 continue
             if outcome == DELETED:
                 revision = self.before + 1
-                answer.response_delete_range.deleted = 1
-            answer.response_delete_range.header.revision = revision
+                op_response.response_delete_range.deleted = 1
+            op_response.response_delete_range.header.revision = revision
         response.header.revision = revision
         return response
 
@@ -90,11 +89,11 @@ class DeferredDelete(NamedTuple):
 
 
 class Renewed(NamedTuple):
-    """The result of a renewal."""
+    """The result of a lease renewal."""
 
     revision: int
     ttls_s: tuple[int, ...]
-    """The times to live of the leases, in the order of the command; 0 for leases that do not exist."""
+    """Lease TTLs in command order; 0 for leases that do not exist."""
 
 
 Result: TypeAlias = (

@@ -41,26 +41,26 @@ much: one read barrier releases up to a thousand scans, which would delay heartb
 
 
 BACKGROUND_SHARE = 0.05
-"""Share of the loop's time for work that nobody waits for."""
+"""Share of the loop's time for background work."""
 BACKGROUND_QUANTUM_SECONDS_MAX = 0.005
-"""A busy loop wakes such work late. Its quanta then grow up to this, so that it keeps its share."""
+"""A busy loop wakes background work late. The quantum then grows up to this limit to preserve its share."""
 
 IDLE_SECONDS = 0.15
-"""After so long without activity, long work stops leaving a share of the loop to clients."""
+"""After this long without activity, long-running work stops throttling itself."""
 
 
 class Idleness:
-    """Tells long work whether any client may be waiting for the event loop."""
+    """Detects whether clients may be waiting for the event loop."""
 
     def __init__(self, activity: Callable[[], int]) -> None:
-        """Start observing. `activity` returns a number that changes while clients are served."""
+        """`activity` returns a number that changes while clients are being served."""
         self._activity = activity
         self._last = activity()
         self._changed_s = -inf
 
     def is_idle(self, now_s: float) -> bool:
-        """Return whether the calls of the last `IDLE_SECONDS` have seen no activity. What happened before
-        this object was made does not count, since that includes the request for the work."""
+        """Return whether no activity was observed in the last `IDLE_SECONDS`. Activity from before this
+        object was created is ignored, since it includes the request that started the work."""
         if (current := self._activity()) != self._last:
             self._last, self._changed_s = current, now_s
         return now_s - self._changed_s >= IDLE_SECONDS

@@ -86,20 +86,21 @@ from raft import SnapshotSource
 logger = logging.getLogger(__name__)
 
 KEY_LOADING_SHARE = 0.2
-"""Share of the loop's time for loading the index of keys, without which requests are slower."""
+"""Share of the loop's time for loading the key index. Requests are slower until it is loaded."""
 
 SMALL_RANGE_KEYS = 128
-"""The most keys that the compiled code returns for a range."""
+"""Maximum number of keys that the compiled code returns for a range."""
 
 REPAIR_WAIT_S = 2.0
-"""How long a read waits for damaged values, and a backup for each. A repair takes a few round trips."""
+"""How long a read waits for corrupt values to be repaired (a backup waits this long per value). A repair
+takes a few round trips."""
 
 T = TypeVar("T")
 Part = TypeVar("Part")
 
 
 class ValueUnavailable(ApiError):
-    """A request needs a value that is damaged on this member. Nothing was changed."""
+    """A request needs a value that is corrupt on this member. Nothing was changed."""
 
     def __init__(self, value: ValueId) -> None:
         text = f"the value of revision {value.revision} is damaged on this member, use another one or retry"
@@ -126,8 +127,8 @@ class State(ABC):
         self.damage = Damage()
         self._use(database)
         self.is_lost = False
-        """Whether the state is missing and the log cannot rebuild it. It may be neither read nor changed
-        until a snapshot from another member replaces it."""
+        """Whether the state is missing and the log cannot rebuild it. Reads and writes are refused until a
+        snapshot from another member replaces it."""
         self._failure: StateError | None = None
         self._closed = False
         self.on_failure: Callable[[StateError], None] | None = None
@@ -136,18 +137,17 @@ class State(ABC):
         """Key counts of recent large deletes whose tombstones are all written, by revision."""
         self._full_scans: set[SnapshotView] = set()  # for backups, hashes and estimates
         self.format_obstacle: str | None = None
-        """Why this member has no space for the newest format, if kvstore.tasks.features has found so."""
+        """Why this member lacks space for the newest format, as determined by kvstore.tasks.features."""
         self.fits_newest_format = False
-        """Whether it is known to have that space."""
+        """Whether this member is known to have space for the newest format."""
         self.client_activity: Callable[[], int] = lambda: 0
-        """Returns a number that rises while the server serves clients."""
+        """Returns a counter that increases with client requests."""
 
     def activity(self) -> int:
         """Return a number that changes while this member serves clients, or any member takes writes."""
         return self.client_activity() + self.applied_index
 
     def _use(self, database: Database) -> None:
-        """Make `database` the current state."""
         self._database = database
         self._db = database.level_db
         self.damage.clear()
@@ -164,12 +164,11 @@ class State(ABC):
         self.alarms = facts.alarms
         """The alarms that clients have activated."""
         self.auth = Auth(facts.auth_record)
-        """The users and roles."""
         self.leases = database.leases
         self.sessions = database.sessions
         self._pages = PageCache()
         self._delayed: Overlay | None = None
-        """The changes of the last groups of commands, if LevelDB does not have them yet."""
+        """Changes from recent command groups that have not been written to LevelDB yet."""
         self._written_index = facts.applied_index
         """The applied index as written to LevelDB."""
         self._published: list[bytes] | None = None
@@ -194,7 +193,7 @@ class State(ABC):
         return self._database.size_bytes()
 
     def table_file_bytes(self) -> int:
-        """Return the size of LevelDB's table files, with those that a merge is writing."""
+        """Return the size of LevelDB's table files, including output of a running compaction."""
         return leveldb.directory_bytes(self._database.slot, leveldb.TABLE_SUFFIX)
 
     @property
@@ -229,10 +228,10 @@ class State(ABC):
         return stored
 
     def prefetch(self, key: bytes, range_end: bytes = b"", limit: int = 0) -> None:
-        """Begin to load the large values of a key, or of the first keys of a range, from the disk.
+        """Start loading the large values of a key, or of the first keys of a range, from disk.
 
-        Reads block the loop. A request that must wait for other members anyway calls this first, so that the
-        disk works meanwhile, and for many requests at once.
+        Reads block the loop. A request that has to wait for other members anyway calls this first, so that
+        its disk I/O overlaps with the wait and with other requests.
         """
         known, files = self._database.known_keys, self._db.files
         if known is None or not files.sizes or self._closed:
@@ -255,8 +254,8 @@ class State(ABC):
         return known.count(*request_span(request.key, request.range_end).latest()) <= SMALL_RANGE_KEYS
 
     def range_nowait(self, request: bytes) -> bytes | None:
-        """Answer a serialized RangeRequest for a few keys as of now, with a RangeResponse without a header.
-        Return None if the request needs `range`, or may be invalid."""
+        """Serve a small serialized RangeRequest at the current revision, returning a headerless
+        RangeResponse. Return None if the request needs `range` or may be invalid."""
         if self._failure is not None or self._closed or self.is_lost:
             self._check_usable()
         if accelerated.routines is None or self._range_tombstones:
@@ -279,7 +278,7 @@ class State(ABC):
         hidden: Span | None = None,
         page_bytes: int = 0,
     ) -> RangeResult:
-        """Answer a range, as of now or as of request.revision. Raises ApiError.
+        """Read a range at the current revision or at request.revision. Raises ApiError.
 
         `share`: the response's share of the memory budget for responses. `hidden`: keys to skip.
         `page_bytes`: lets a request with a limit end early, with `more`, at this size.
@@ -297,17 +296,17 @@ class State(ABC):
         """
 
         def work(view: SnapshotView) -> Sliced[list[tuple[bytes, bytes]]]:
-            found: list[tuple[bytes, bytes]] = []
+            items: list[tuple[bytes, bytes]] = []
             size_bytes = 0
             latest = view.latest_backwards if backwards else view.latest
             for records in latest(LATEST + start, LATEST + stop, limit or ALL):
                 for record, stored in records:
-                    found.append((record[len(LATEST) :], stored))
+                    items.append((record[len(LATEST) :], stored))
                     size_bytes += len(record) - len(LATEST) + len(stored)
-                    if len(found) == limit or 0 < bytes_max < size_bytes:
-                        return found
+                    if len(items) == limit or 0 < bytes_max < size_bytes:
+                        return items
                 yield
-            return found
+            return items
 
         return await self.read(work)
 
@@ -332,8 +331,7 @@ class State(ABC):
             return lookup(view, key, revision - 1)
 
     async def txn(self, request: TxnRequest, share: ResponseShare | None = None) -> TxnResponse:
-        """Answer a txn that only reads (`validation.is_read_only`). `share`: as in `range`. Raises
-        ApiError."""
+        """Run a read-only txn (`validation.is_read_only`). `share`: as in `range`. Raises ApiError."""
         return await self.read(lambda view: txn.read_txn(view, request, share))
 
     async def leased_keys(self, lease_id: int) -> list[bytes]:
@@ -343,7 +341,7 @@ class State(ABC):
     async def deleted(self, delete: DeferredDelete) -> int:
         """Return the number of keys that a deferred delete has deleted.
 
-        Raises ApiError, which says that the delete was applied.
+        Raises ApiError, with `applied="yes"`.
         """
         try:
             for tombstone in self._range_tombstones:
@@ -369,17 +367,17 @@ class State(ABC):
 
     async def hash_revisions(self, revision: int) -> tuple[int, int, int]:
         """Return (hash of the retained history up to `revision`, current revision, compact revision).
-        `revision` 0: up to now.
+        `revision` 0: the current revision.
 
-        The hash is equal on members that have applied that much and have the same compact revision, however
-        far each has removed what was compacted. Raises ApiError for future and compacted revisions.
+        The hash is equal on members that have applied that revision and have the same compact revision,
+        regardless of their sweep progress. Raises ApiError for future and compacted revisions.
         """
 
         def work(view: SnapshotView) -> Sliced[tuple[int, int, int]]:
             check_revision(view, revision)
             hashing = hash_revisions(view, revision or view.revision)
-            found = yield from self._full_scan(view, hashing, HASH_ENDED)
-            return found, view.revision, view.compact_revision
+            checksum = yield from self._full_scan(view, hashing, HASH_ENDED)
+            return checksum, view.revision, view.compact_revision
 
         return await self.read(work)
 
@@ -387,8 +385,8 @@ class State(ABC):
         """Return (hash of all records that members have in common, revision)."""
 
         def work(view: SnapshotView) -> Sliced[tuple[int, int]]:
-            found = yield from self._full_scan(view, hash_all(view), HASH_ENDED)
-            return found, view.revision
+            checksum = yield from self._full_scan(view, hash_all(view), HASH_ENDED)
+            return checksum, view.revision
 
         return await self.read(work)
 
@@ -413,7 +411,7 @@ class State(ABC):
             return await run_in_background(self._full_scan(view, work(view), HASH_ENDED))
 
     async def learn_keys(self) -> None:
-        """Load the index of keys, in the background (kvstore.mvcc.known_keys)."""
+        """Load the key index in the background (kvstore.mvcc.known_keys)."""
         known = self._database.known_keys
         if known is not None and not known.is_complete:
             with suppress(ApiError, StateError):
@@ -439,7 +437,7 @@ class State(ABC):
         has_footer: bool = False,
         ack_policy: str | None = None,
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the state as it is now, in the format of kvstore.snapshots.backup, piece by piece.
+        """Yield the current state, in the format of kvstore.snapshots.backup, piece by piece.
 
         Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
         event loop between pieces, and close the generator: until then it pins LevelDB's tables.
@@ -475,8 +473,8 @@ class State(ABC):
     def _pack_for_backup(
         self, view: SnapshotView, files: ValueFiles, awaited: list[ValueId], records: list[Record]
     ) -> Iterator[bytes]:
-        """Yield `records` encoded with their values. At a damaged value, add it to `awaited` and pause by
-        yielding b"". Then take it from the current state, since `view` keeps pointing to the damaged copy."""
+        """Yield `records` encoded with their values. On a corrupt value, add it to `awaited` and pause by
+        yielding b"". Then read it from the current state, since `view` still points to the corrupt copy."""
         if (packed := gather_records(records, files)) is not None:
             yield packed
             return
@@ -531,7 +529,7 @@ class State(ABC):
     # -- views of the current state -----------------------------------------------------------------------
 
     async def read(self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
-        """Run `work` on a view of the current state, in slices. If it meets a damaged value that is then
+        """Run `work` on a view of the current state, in slices. If it hits a corrupt value that is then
         repaired, run it again on a new view. Raises ApiError."""
         auth, end_s = self.auth, 0.0
         while True:
@@ -561,18 +559,18 @@ class State(ABC):
         return await self.damage.wait_repaired(value, asyncio.get_running_loop().time() + REPAIR_WAIT_S)
 
     async def check_values(self, request: object) -> None:
-        """Raise ValueUnavailable if applying `request` may need a damaged value. Once it is in the log, it
-        can no longer be refused, and all later commands would wait with it."""
+        """Raise ValueUnavailable if applying `request` may need a corrupt value. Once the request is in the
+        log, it can no longer be refused, and all later commands would block behind it."""
         for read in txn.value_reads(request):
             try:
                 await self.range(read)
             except ValueUnavailable:
                 raise
             except ApiError:
-                continue  # applying decides about all other errors
+                continue  # other errors are reported when the request is applied
 
     def is_damaged(self, value: ValueId) -> bool:
-        """Whether the state still has a damaged copy of `value`. Raises ApiError, StateError."""
+        """Whether the state still has a corrupt copy of `value`. Raises ApiError, StateError."""
         with _Reading(self):
             return is_damaged(self._db, value)
 
@@ -623,7 +621,7 @@ class State(ABC):
 
     def _failed(self, error: Exception, database: Database) -> Exception:
         """Handle a LevelDB error in `database` and return the exception to raise. The store fails
-        permanently, unless only a value is damaged, or `database` has already been replaced."""
+        permanently, unless only a single value is corrupt, or `database` has already been replaced."""
         if database is not self._database:
             # A snapshot has replaced it, and the client can retry on the new state.
             logger.warning("a state that was replaced could not be read: %s", error)
@@ -639,7 +637,7 @@ class State(ABC):
         return self._fail(state_failed(database.slot, error))
 
     def _read_error(self, error: Exception, database: Database) -> Exception:
-        """Return what to raise for an `error` in the middle of a read of `database`."""
+        """Return the exception to raise for an `error` during a read of `database`."""
         if isinstance(error, plyvel.Error):
             return self._failed(error, database)
         if isinstance(error, RuntimeError) and self._closed:

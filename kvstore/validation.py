@@ -46,7 +46,7 @@ def check_range_stream(request: RangeRequest) -> None:
 
 
 def is_plain_get(request: RangeRequest) -> bool:
-    """True if `request` asks for the newest version of one key, and for nothing else."""
+    """True if `request` is a get of one key's latest version, without options."""
     return not (
         request.range_end
         or request.revision > 0
@@ -75,8 +75,7 @@ def check_put(request: PutRequest) -> None:
 
 
 def is_plain_put(request: PutRequest) -> bool:
-    """True if `request` has a key and a value, and asks for nothing else. Such a put is valid, and
-    may be batched with others."""
+    """True if `request` has a key and a value, and no options. Such a put is valid, and may be batched."""
     return bool(request.key) and not (
         request.lease or request.prev_kv or request.ignore_value or request.ignore_lease
     )
@@ -89,8 +88,8 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
 
 OPS_IN_ALL_FACTOR = 32
 """Limits the comparisons and operations of a txn with all its children, in all branches, to this multiple of
-`ops_max`. By etcd's rule alone each child may have what its parent leaves over, so a request of 0.7 MB holds
-74,000 puts, which every member must apply."""
+`ops_max`. Under etcd's rule alone, each child gets its parent's whole remaining budget, so a 0.7 MB request
+could hold 74,000 puts, which every member must apply."""
 
 
 def check_txn(request: TxnRequest, ops_max: int) -> None:
@@ -205,7 +204,7 @@ class IntervalSet:
         self._stops: list[bytes] = []
 
     def add(self, start: bytes, stop: bytes) -> None:
-        """Add [start, stop). It may be empty, as it is where stop is "\0"."""
+        """Add [start, stop). An empty interval, such as one whose stop is "\0", is ignored."""
         if start >= stop:
             return
         low = bisect_left(self._stops, start)

@@ -1,6 +1,6 @@
-"""The format of CHECKED commands, which are skipped if the check of their permissions is outdated.
+"""The format of CHECKED commands, which are skipped if their permission check is stale.
 
-So a member may check a write against its own state, however far that lags behind the log (ADR 0035).
+This lets a member authorize a write against its own state, however far it lags behind the log (ADR 0035).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PREFIX: Final = PREFIXES[CommandKind.CHECKED]
 
 
 class Precondition(NamedTuple):
-    """What the check of a write has relied on. It must still hold when the write is applied."""
+    """The conditions that a write's permission check relied on. They must still hold at apply time."""
 
     auth_revision: int
     lease_id: int = 0
@@ -39,7 +39,7 @@ def only_if(precondition: Precondition | None, command: bytes) -> bytes:
 
 
 def split_checked(command: bytes) -> tuple[Precondition | None, bytes]:
-    """The inverse of `only_if`. A malformed command is returned as it is."""
+    """The inverse of `only_if`. A malformed command is returned unchanged."""
     if not command.startswith(_PREFIX):
         return None, command
     try:

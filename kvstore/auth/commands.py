@@ -1,6 +1,6 @@
 """Applies the commands that change users and roles. The result depends only on the record and the command.
 
-A change that can take a permission away must raise the revision: tokens.py and checked.py rely on that.
+A change that can revoke a permission must increment the auth revision: tokens.py and checked.py rely on that.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def _user_delete(state: AuthState, request: pb.AuthUserDeleteRequest) -> None:
 
 def _user_grant_role(state: AuthState, request: pb.AuthUserGrantRoleRequest) -> None:
     user = _get(state.users, request.user, USER_NOT_FOUND)
-    if request.role != ROOT:  # which need not be added first
+    if request.role != ROOT:  # the root role can be granted without being added
         _get(state.roles, request.role, ROLE_NOT_FOUND)
     if request.role not in user.roles:
         user.roles.insert(bisect_left(user.roles, request.role), request.role)
@@ -175,7 +175,7 @@ _CHANGES: Final[dict[str, Callable[[AuthState, Any], None]]] = {
     "role_revoke_permission": _role_revoke_permission,
 }
 _GROWING: Final = ("user_add", "user_grant_role", "role_add", "role_grant_permission")
-"""The commands that the size limit applies to. The others must work in a full record too."""
+"""Commands subject to the size limit. All others must succeed even when the record is full."""
 
 
 def _keys_of(permission: Permission) -> tuple[bytes, bytes]:

@@ -27,9 +27,9 @@ PASSWORD_BYTES_MAX: Final = 72
 
 WAITING_MAX: Final = 64
 """How many logins may wait for the thread: about as many as it can verify before their clients time out.
-Others are told to retry."""
+Further logins get a retryable error."""
 NEW_WAITING_MAX: Final = 4096
-"""How many new passwords may wait for it. Only administrators set them, and their clients do not retry."""
+"""Queue limit for new passwords. Only administrators set them, and their clients do not retry."""
 
 _HASH: Final = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 """A bcrypt hash. With a cost above 14, a single login would occupy the thread for seconds."""
@@ -51,7 +51,7 @@ NAMES_MAX: Final = 1024
 PASSWORDS_PER_NAME_MAX: Final = 16
 """How many different passwords may wait for one name."""
 BUSY_TURN_S: Final = 0.1
-"""How long a password keeps its turn if bcrypt is too busy to verify it."""
+"""How long a login holds its name's lock when the bcrypt queue is full."""
 
 
 def is_valid_hash(password_hash: bytes) -> bool:
@@ -67,7 +67,7 @@ def decode_hash(hashed_password: str) -> bytes:
 
 
 def is_empty(password: str) -> bool:
-    """Return whether bcrypt takes `password` for the empty one, as it does any run of zero bytes."""
+    """Return whether bcrypt treats `password` as empty, as it does any run of zero bytes."""
     return not password.strip("\0")
 
 
@@ -90,10 +90,10 @@ class Passwords:
         return await self._run(lambda: _salted_hash(encoded), NEW_WAITING_MAX)
 
     async def verify(self, password: str, password_hash: bytes) -> bool:
-        """Return whether `password` is right. Raises ApiError.
+        """Return whether `password` is correct. Raises ApiError.
 
-        An empty `password_hash` matches nothing but takes as long, so that the time does not reveal which
-        users exist. An empty password is never right, although its hash may be stored, as by etcd.
+        An empty `password_hash` matches nothing but takes as long, so that timing does not reveal which users
+        exist. An empty password never matches, although its hash may be stored, as in etcd.
         """
         encoded = password.encode()
         if len(encoded) > PASSWORD_BYTES_MAX or is_empty(password):
@@ -119,7 +119,7 @@ class _Queue:
 
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     checks: dict[bytes, asyncio.Task[bool]] = field(default_factory=dict)
-    """By fingerprint."""
+    """Pending verifications, by fingerprint."""
 
 
 class Logins:
@@ -129,10 +129,10 @@ class Logins:
     renews its leases until it has a token. bcrypt verifies about fifteen passwords a second, which is why
     identical logins share one verification, and its result is cached.
 
-    The cache must not speed up guessing. Logins with the same user name therefore take turns, and a password
-    that is not cached keeps its turn for as long as bcrypt takes, even if its client leaves. Whether a login
-    is admitted to the queue does not depend on its password. Names that do not exist are treated like those
-    that do.
+    The cache must not speed up guessing. Logins with the same user name are therefore serialized, and an
+    uncached password holds the lock until bcrypt finishes, even if its client disconnects. Whether a login is
+    admitted to the queue does not depend on its password. Names that do not exist are treated like those that
+    do.
     """
 
     def __init__(self) -> None:
@@ -184,4 +184,4 @@ class Logins:
         if not checks:
             del self._queues[name]
         if not check.cancelled():
-            check.exception()  # its clients may have left, and then asyncio would log it
+            check.exception()  # otherwise asyncio logs it if all clients have disconnected

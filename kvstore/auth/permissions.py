@@ -50,7 +50,7 @@ class KeySet:
 @dataclass(frozen=True, slots=True)
 class Permissions:
     is_root: bool = False
-    """Everything is allowed, whatever the other fields say."""
+    """Grants full access, regardless of the other fields."""
     readable: KeySet = KeySet()
     writable: KeySet = KeySet()
 

@@ -20,15 +20,15 @@ def parse_state(record: bytes | None) -> AuthState:
 
 
 def without_token_key(record: bytes) -> bytes:
-    """Return the record for a backup. With the key, whoever has the backup could sign tokens."""
+    """Strip the token key for a backup, so that the backup cannot be used to sign tokens."""
     state = parse_state(record)
     state.ClearField("token_key")
     return state.SerializeToString()
 
 
 class Account(NamedTuple):
-    """Identifies a user across changes of its password. A user that is deleted and added again has another
-    account, and so has every user after authentication was disabled."""
+    """Identifies a user across password changes. Deleting and re-adding a user creates a new account.
+    Disabling authentication does so for every user."""
 
     name: str
     token_key: bytes
@@ -62,7 +62,6 @@ class Auth:
         return account.name in self.users and self.account(account.name) == account
 
     def permissions(self, user: str) -> Permissions:
-        """Return what `user`, who must exist, may do."""
         if user not in self._permissions:
             roles = self.users[user].roles
             self._permissions[user] = (

@@ -26,14 +26,14 @@ from kvstore.pb.auth_state_pb2 import User
 KEY_BYTES: Final = 32
 
 REMEMBERED_MAX: Final = 50_000
-"""The number of tokens whose last use a member remembers. Beyond it, the least recently used expire early."""
+"""Maximum number of tokens whose last use is tracked. Beyond it, the least recently used expire early."""
 
 _TOKEN: Final = re.compile(r"((?:[0-9a-f]{2})+)\.([0-9]{1,12})\.[0-9a-f]{64}")
 
 
 class _Use(NamedTuple):
     auth_revision: int
-    """When the signature was verified. Whatever invalidates a token increments the revision."""
+    """The auth revision at which the signature was verified. Invalidating a token increments it."""
     user: str
     time_s: float
 

@@ -32,11 +32,11 @@ from kvstore.mvcc.range_tombstones import RangeTombstone, overlapping
 
 
 class KeyChange(NamedTuple, Generic[AnyStr]):
-    """What a command did to a key."""
+    """One change to a key."""
 
     key: AnyStr
     value: bytes | None
-    """None: it was deleted."""
+    """None if the key was deleted."""
     revision: int
 
 
@@ -44,18 +44,18 @@ class AppliedGroup(NamedTuple):
     """A group of commands that were applied together."""
 
     after: int
-    """The revision before them."""
+    """The store's revision before the group."""
     revision: int
-    """The revision of the last one."""
+    """The store's revision after the group."""
     records: Mapping[bytes, bytes | None]
-    """All their events, among other records (kvstore.mvcc.keys). Use only the events: a record that an
-    earlier group of the same batch has written, too, is missing."""
+    """The group's events, among other records (kvstore.mvcc.keys). Use only the events: records also written
+    by an earlier group in the same batch are missing."""
     size_bytes: int
     """The approximate size of the values in `records`."""
     range_tombstones: Sequence[RangeTombstone]
-    """Large deletes. Their events are not among `records`: only history has them all."""
+    """Large deletes. Their events are not in `records`, and must be read from history."""
     previous: Mapping[bytes, bytes] = MappingProxyType({})
-    """By `r` record, the versions that some of the events have replaced. History has all of them."""
+    """Previous versions for some of the events, keyed by `r` record. History has all of them."""
 
     def events(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the `r` records among `records`, in their order."""
@@ -73,8 +73,6 @@ GroupReceiver: TypeAlias = Callable[[AppliedGroup | None], None]
 
 
 class Feed:
-    """The subscribers of one store."""
-
     def __init__(self) -> None:
         self.subscribers: list[GroupReceiver] = []
         self.previous_wanted = 0
@@ -120,7 +118,7 @@ def _changes(
 ) -> list[KeyChange[Any]]:
     """Return the changes of keys that begin with `prefix`, but with none of the prefixes `ignored`.
 
-    A busy coordinator makes many thousands a second, so compiled code finds them where it can.
+    A busy coordinator makes thousands of changes a second, so compiled code is used if available.
     """
     if accelerated.routines is not None:
         return accelerated.routines.changes(group.records, prefix, ignored, KeyChange, as_text)

@@ -48,12 +48,12 @@ from kvstore.mvcc.predecessors import Predecessors
 from kvstore.mvcc.stubs import file_bytes
 
 SLICE_EVENTS_MAX = 512
-"""Events in a slice. Only first versions, which remove nothing, reach this limit before the next one."""
+"""Maximum events per slice. Only first versions, which remove nothing, hit this before the record limit."""
 SLICE_RECORDS_MAX = 256
 """Records removed in a slice, two for a new version and four for a tombstone. Each pair takes at most one
 seek: 2 ms in all on a slow machine."""
 SLICE_BYTES_MAX = 256 * 1024
-"""Bytes of events read in a slice; at least one event, which a client's request limit bounds."""
+"""Maximum event bytes read per slice. At least one event is read, bounded by the request size limit."""
 LAST_SLICE_FACTOR = 8
 """A slice may grow by this factor to finish the puts of the compact revision. A cursor within that revision
 cannot record that its events are all retained, so a state that keeps no deletes would refuse watches from
@@ -69,8 +69,8 @@ class SweptSlice(NamedTuple):
     removed: list[bytes]
     """The keys of the removed records."""
     value_bytes: int = 0
-    """About the size of their values: a replaced version counts as much as its successor. The records that
-    have one are either all events or all latest versions."""
+    """Approximate size of the removed values, assuming each is as large as its successor. The removed records
+    that hold values are either all events or all latest versions."""
     written_bytes: int = 0
     """The size of the key tombstones written. Log replay does not rewrite them, so they do not count towards
     the flush threshold."""
@@ -79,7 +79,7 @@ class SweptSlice(NamedTuple):
     begins_scan: bool = False
     """Whether the next slices scan the whole index."""
     has_deletes: bool = False
-    """Whether it has met deleted keys, which leave deletion markers among the latest versions."""
+    """Whether the slice contained deleted keys, which leave deletion markers among the latest versions."""
 
 
 def swept_end(compact_revision: int) -> bytes:
@@ -121,32 +121,32 @@ def sweep_slice(
         db.raw.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=False) as events,
         db.raw.raw_iterator(verify_checksums=True) as seeker,
     ):
-        found = _Superseded(seeker, predecessors, swept, compact_revision)
-        if found.read(events):
-            end = found.through
+        superseded = _Superseded(seeker, predecessors, swept, compact_revision)
+        if superseded.read(events):
+            end = superseded.through
         else:
-            # plyvel is silent about damage in the very last block (`SnapshotView.items`), which would look
-            # like the end of the work. This raises it.
-            seeker.seek(EVENT + found.through + b"\x00")
+            # plyvel ignores corruption in the very last block (`SnapshotView.items`), which would look like
+            # the end of the events. This seek raises the error.
+            seeker.seek(EVENT + superseded.through + b"\x00")
             if not through:
                 outdated = kept_deletes.outdated(db, compact_revision, SLICE_RECORDS_MAX)
-                if len(outdated) == SLICE_RECORDS_MAX:  # the events wait: see LAST_SLICE_FACTOR
-                    found, end = _Superseded(seeker, predecessors, swept, compact_revision), swept
-                elif not found.is_whole:
+                if len(outdated) == SLICE_RECORDS_MAX:  # defer the events: see LAST_SLICE_FACTOR
+                    superseded, end = _Superseded(seeker, predecessors, swept, compact_revision), swept
+                elif not superseded.is_whole:
                     end = swept_end(compact_revision)
-                found.records += outdated
-    garbage_bytes = bytes_in_files(db, found.records)
+                superseded.records += outdated
+    garbage_bytes = bytes_in_files(db, superseded.records)
     batch = db.write_batch()
-    for record in found.records:
+    for record in superseded.records:
         batch.delete(record)
-    if keeps_deletes and not found.loses_put and end != swept_whole(compact_revision):
-        kept_deletes.keep(db, batch, compact_revision, swept, end, found.deletes)
+    if keeps_deletes and not superseded.loses_put and end != swept_whole(compact_revision):
+        kept_deletes.keep(db, batch, compact_revision, swept, end, superseded.deletes)
     batch.put(META_SWEPT, end)
     batch.write()
     if end >= swept_end(compact_revision):
         predecessors.clear()
-    done = SweptSlice(end, found.events, found.records, found.value_bytes)
-    return done._replace(garbage_bytes=garbage_bytes, has_deletes=found.has_deletes)
+    result = SweptSlice(end, superseded.events, superseded.records, superseded.value_bytes)
+    return result._replace(garbage_bytes=garbage_bytes, has_deletes=superseded.has_deletes)
 
 
 def _scan_first(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
@@ -171,7 +171,6 @@ class _Superseded:
     """The records that the events of one slice supersede."""
 
     def __init__(self, seeker: Any, predecessors: Predecessors, swept: bytes, compact_revision: int) -> None:
-        """Start at the cursor `swept`. `seeker` is a raw LevelDB iterator."""
         self._seeker = seeker
         self._predecessors = predecessors
         self._bound = pack_revision(max(compact_revision, 0), 0)
@@ -182,7 +181,7 @@ class _Superseded:
         self.value_bytes = 0
         self.has_deletes = False
         self.is_whole = swept < self._bound
-        """Whether the compact revision is known to have all its events still."""
+        """Whether all events of the compact revision are known to be retained."""
         self.deletes: list[bytes] = []
         """The deletes of the compact revision, as `kept_deletes.keep` takes them."""
         self.loses_put = False
@@ -205,7 +204,7 @@ class _Superseded:
         return True
 
     def _add_delete(self, prefix: bytes, revision: bytes, tombstone: bytes, predecessor: bytes) -> int:
-        """Add the records of a tombstone itself. Return the size of the version that it has deleted."""
+        """Add the tombstone's own records. Return the size of the version that it deleted."""
         self.records += prefix + revision, EVENT + revision
         self.has_deletes = True
         if revision >= self._bound:
@@ -228,8 +227,8 @@ def find_superseded(
     records_max: int,
     bytes_max: int,
 ) -> tuple[int, int, bytes, bool]:
-    """Add to `records` those of the version before each of the next `events`, up to the limits. `known` and
-    `seek` find that version, and `add_delete` does the rest for a tombstone.
+    """Append to `records` the records of the version that each event supersedes, up to the limits. `known`
+    and `seek` find that version, and `add_delete` does the rest for a tombstone.
 
     Return how many events were read, the size of the puts that have replaced a version, the key of the last
     event, and whether a limit was reached.
@@ -241,7 +240,7 @@ def find_superseded(
         read_bytes += len(event)
         flags, key_bytes = unpack_event_head(event)
         key_end = EVENT_HEAD_BYTES + key_bytes
-        # A key's first version supersedes nothing. Nor does the first since a delete, which has done so.
+        # Version 1 supersedes nothing: if the key existed before, its delete superseded the old version.
         if flags == EVENT_TOMBSTONE or unpack_header(event, key_end)[2] != 1:
             prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[1:]
             predecessor = known(revision) or seek(prefix, revision)
@@ -257,10 +256,10 @@ def find_superseded(
 
 def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:
     """Return the packed revision of the version before `revision`, of the key with this index prefix."""
-    own = prefix + revision
+    record = prefix + revision
     # Both records exist, side by side, so no seek here ever steps over removed ones.
-    index.seek(own)
-    assert index.valid() and index.key() == own, "an event is not in the index"
+    index.seek(record)
+    assert index.valid() and index.key() == record, "an event is not in the index"
     index.prev()
     before: bytes = index.key() if index.valid() else b""
     assert before.startswith(prefix), "an event replaced a version that is not in the index"

@@ -81,42 +81,42 @@ from kvstore.results import DeferredDelete
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 LARGE_DELETE_KEYS = 512
-"""A delete of more keys than this uses a range tombstone. Not configurable: all members must agree on it."""
+"""Deletes of more keys than this use a range tombstone. Not configurable: all members must agree on it."""
 
 SEARCHED_BYTES_MAX = 1024 * 1024
-"""A delete of more bytes than this also uses one, however few the keys, to avoid reading all values."""
+"""Deletes of more bytes than this use a range tombstone too, to avoid reading all values."""
 
 SLICE_KEYS_MAX = 128
-"""Keys in a slice, two records each."""
+"""Maximum keys per slice. Each key has two records."""
 SLICE_BYTES_MAX = 256 * 1024
 
 TOMBSTONE_BYTES = 48
 """The overhead of the two records of a key tombstone, besides the key."""
 
 EVENTS_WALKED_MAX = 4096
-"""How many events since the newest range tombstone are scanned to find the live keys under it. If there are
-more, the range itself is scanned, deleted records included."""
+"""Maximum number of events to scan for live keys under the newest range tombstone. With more events, the
+range itself is scanned, deleted records included."""
 
 
 # -- applying a delete --------------------------------------------------------------------------------------
 
 
 def delete(state: Overlay, request: DeleteRangeRequest) -> Sliced[DeleteRangeResponse | DeferredDelete]:
-    """Apply a delete that is a command of its own."""
+    """Apply a standalone delete (not part of a txn)."""
     response = DeleteRangeResponse()
     span = request_span(request.key, request.range_end)
     if span.end is None or span.is_empty or request.prev_kv:
         yield from delete_range(state, request, response)
         return response
     start, stop = span.latest()
-    found = yield from _few_live(state, start, stop)
-    if found is None:
+    live_records = yield from _few_live(state, start, stop)
+    if live_records is None:
         revision = state.base_revision + 1
         state.delete_range(RangeTombstone(start, stop, revision, 0, is_deferred=True, unwritten_from=start))
         state.sub += 1
         return DeferredDelete(revision)
-    delete_keys(state, [record[len(LATEST) :] for record in found])
-    response.deleted = len(found)
+    delete_keys(state, [record[len(LATEST) :] for record in live_records])
+    response.deleted = len(live_records)
     response.header.revision = state.revision
     return response
 
@@ -169,7 +169,6 @@ def delete_range(
 
 
 def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
-    """Delete live keys one by one."""
     revision = state.base_revision + 1
     for key in keys:
         stored = state.head(LATEST + key)
@@ -194,17 +193,17 @@ def delete_leased(state: Overlay, lease_id: int, first: bytes) -> None:
 
 
 def _delete_many(state: Overlay, span: Span, count: int) -> None:
-    """Delete the `count` live keys of a span by one range tombstone.
+    """Delete the `count` live keys of a span with one range tombstone.
 
-    What this very command has written is deleted key by key: it is not in LevelDB. Nothing else is pending,
-    since the commands before it were written first.
+    Keys written by the current command are not in LevelDB yet, so they are deleted individually. Nothing else
+    is pending, since earlier commands were written first.
     """
     start, stop = span.latest()
     pending = state.pending_in(start, stop)
-    own = [record[1:] for record in pending if state.pending[record] is not None]
-    delete_keys(state, own)
-    rest = count - len(own)
-    if rest:  # without any key tombstone, its record key would collide with that of the next one
+    pending_keys = [record[1:] for record in pending if state.pending[record] is not None]
+    delete_keys(state, pending_keys)
+    rest = count - len(pending_keys)
+    if rest:  # an empty range tombstone would have the same record key as the next one
         revision = state.base_revision + 1
         state.delete_range(RangeTombstone(start, stop, revision, state.sub, rest, frozenset(pending)))
         state.sub += rest
@@ -213,30 +212,30 @@ def _delete_many(state: Overlay, span: Span, count: int) -> None:
 def _few_live(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] | None]:
     """Return the live `c` records in [start, stop), or None if there are too many for a small delete."""
     assert not state.pending, "what is pending is not in the history"
-    found: list[bytes] = []
-    size = worked = 0
+    records: list[bytes] = []
+    size = slice_bytes = 0
     for item in _live_records(state.without_values(), start, stop):
         if item is None:
             yield
             continue
         record, stored_bytes = item
-        found.append(record)
-        # The decision must not depend on where this member keeps a value.
+        records.append(record)
+        # The decision must not depend on whether this member stores the value inline or in a file.
         size += stored_bytes if stored_bytes > HEADER_BYTES else state.size_of(record)
-        if len(found) > LARGE_DELETE_KEYS or size > SEARCHED_BYTES_MAX:
+        if len(records) > LARGE_DELETE_KEYS or size > SEARCHED_BYTES_MAX:
             return None
-        worked += stored_bytes + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
+        slice_bytes += stored_bytes + RECORD_COST_BYTES
+        if slice_bytes >= SLICE_BYTES:
+            slice_bytes = 0
             yield
-    return found
+    return records
 
 
 def _live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
     """Yield the live `c` records in [start, stop) in order, and the size of each; None at yield points.
 
     A range that was just deleted may still hold a million deleted records. Any live key among them was
-    written after that delete, so it is found in the events since then instead.
+    written after that delete, so the later events are scanned instead.
     """
     overlaps = overlapping(state.range_tombstones, start, stop)
     deferred = [each for each in overlaps if each.is_deferred and not each.lease_id]
@@ -284,7 +283,7 @@ def _events_between(after: int, through: int) -> tuple[bytes, bytes]:
 
 
 def tombstones_bytes(view: View, key: bytes, range_end: bytes) -> Sliced[int]:
-    """Return what the tombstones of all keys in a range would take, deleted keys included."""
+    """Return the size of the tombstones for all keys in a range, including already deleted keys."""
     total = worked = 0
     for record, stored in view.without_values().items(*request_span(key, range_end).latest()):
         total += 2 * len(record) + TOMBSTONE_BYTES
@@ -305,13 +304,13 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
     """
     earlier = overlapping(earlier, deleted.start, deleted.stop)
     sub = deleted.sub
-    written = passed = read_bytes = 0
+    written = scanned = read_bytes = 0
     batch = db.write_batch()
     with db.raw.iterator(
         start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
-    ) as found:
-        for record, stored in found:
-            passed += 1
+    ) as records:
+        for record, stored in records:
+            scanned += 1
             read_bytes += len(stored)
             if record not in deleted.excluded and not (earlier and is_deleted(earlier, record, stored)):
                 key = record[1:]
@@ -320,8 +319,8 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
                 batch.put(index_prefix(key) + at, INDEX_TOMBSTONE)
                 written += 2 * len(key) + 64
                 sub += 1
-            if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
-                passed = read_bytes = 0
+            if scanned >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
+                scanned = read_bytes = 0
                 batch.write()
                 batch.clear()
                 yield
@@ -339,8 +338,8 @@ def write_deferred_slice(
     The next sweep would remove each tombstone again, with the version before it. So only remove that version.
     `is_kept`: the delete is at the compact revision itself, so keep its events (kvstore.mvcc.kept_deletes).
 
-    Returns the progress, and what was done, whose sweep cursor is valid only if `is_compacted`. The
-    tombstones of older deletes must all be written. To be called from the thread that applies.
+    Returns the updated range tombstone and the slice's result, whose sweep cursor is valid only if
+    `is_compacted`. The tombstones of older deletes must all be written. Call this from the applying thread.
     """
     prefix = b""
     count = passed = worked_bytes = 0
@@ -363,7 +362,8 @@ def write_deferred_slice(
                         event = event_of_index(version.record)
                         size_bytes = len(view.head(event) or b"")
                         removed += version.record, event
-                        if view.get(EVENT + at) is not None:  # an old state may have it written ahead
+                        # an old state may have written the tombstone ahead
+                        if view.get(EVENT + at) is not None:
                             removed += prefix + at, EVENT + at
                     else:
                         tombstone = tombstone_event(index_key(prefix))
@@ -404,15 +404,15 @@ def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[V
 
 
 def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
-    """Return how many keys a deferred delete, still unwritten in `view`, has deleted."""
+    """Return the key count of a deferred delete whose tombstones are still unwritten in `view`."""
     view = view.without_values()
-    start = deleted.unwritten_from  # the keys before it are counted
-    since: set[bytes] = set()
+    start = deleted.unwritten_from  # earlier keys are already in `deleted.count`
+    rewritten_keys: set[bytes] = set()
     worked = 0
     for _, event in view.items(*_events_between(deleted.revision, view.revision)):
         key = key_of_event(event)
         if start <= LATEST + key < deleted.stop:
-            since.add(key)
+            rewritten_keys.add(key)
         worked += len(event) + RECORD_COST_BYTES
         if worked >= SLICE_BYTES:
             worked = 0
@@ -420,7 +420,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     overlaps = overlapping(view.range_tombstones, start, deleted.stop)
     older = [each for each in overlaps if each.revision < deleted.revision]
     count = deleted.count
-    if not since and not older:
+    if not rewritten_keys and not older:
         # Every record in the range was live just before the delete.
         return count + (yield from count_all(view.scan(start, deleted.stop)))
     for record, stored in view.items(start, deleted.stop):
@@ -431,7 +431,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
             worked = 0
             yield
     # These keys were not counted yet: their `c` record is newer than the delete, or missing.
-    for passed, key in enumerate(since, 1):
+    for passed, key in enumerate(rewritten_keys, 1):
         count += version_at(view, key, deleted.revision - 1) is not None
         if passed % SLICE_KEYS_MAX == 0:
             yield
@@ -446,20 +446,20 @@ def remove_deleted_slice(
 ) -> tuple[RangeTombstone | None, list[bytes], int]:
     """Remove the next few records that `deleted` covers, and finally the range tombstone itself.
 
-    `later`: the range tombstones that follow it. Returns what is left of `deleted`, the keys of the removed
+    `later`: the range tombstones that follow it. Returns the remainder of `deleted`, the keys of the removed
     records, and the size of their values.
     """
     if deleted.lease_id:
         return _remove_leased_slice(db, deleted, later)
     removed: list[bytes] = []
-    passed = read_bytes = value_bytes = 0
+    scanned = read_bytes = value_bytes = 0
     rest: RangeTombstone | None = None
     batch = db.write_batch()
     with db.raw.iterator(
         start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
-    ) as found:
-        for record, stored in found:
-            passed += 1
+    ) as records:
+        for record, stored in records:
+            scanned += 1
             read_bytes += len(stored)
             _, revision, _, lease_id = unpack_header(stored)
             if revision < deleted.revision:
@@ -470,7 +470,7 @@ def remove_deleted_slice(
                     name = leased_meta(lease_id, record[len(LATEST) :])
                     batch.delete(name)
                     removed.append(name)
-            if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
+            if scanned >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
                 start = record + b"\x00"
                 rest = deleted._replace(start=start) if start < deleted.stop else None
                 break
@@ -491,8 +491,8 @@ def _remove_leased_slice(
     start, stop = (names + bound[len(LATEST) :] for bound in (deleted.start, deleted.stop))
     with db.iterator(
         start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
-    ) as found:
-        for passed, name in enumerate(found, 1):
+    ) as index_records:
+        for passed, name in enumerate(index_records, 1):
             record = LATEST + name[len(names) :]
             stored = db.raw.get(record, b"", verify_checksums=True)
             read_bytes += len(stored)
@@ -501,8 +501,8 @@ def _remove_leased_slice(
                 batch.delete(record)
                 removed.append(record)
                 value_bytes += len(stored)
-            is_left = lease_id != deleted.lease_id or revision < deleted.revision
-            if is_left and not is_lease_index_needed(later, deleted.lease_id, record):
+            is_detached = lease_id != deleted.lease_id or revision < deleted.revision
+            if is_detached and not is_lease_index_needed(later, deleted.lease_id, record):
                 batch.delete(name)
                 removed.append(name)
             if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
@@ -514,7 +514,7 @@ def _remove_leased_slice(
 
 
 def _write_removal(batch: Any, deleted: RangeTombstone, rest: RangeTombstone | None) -> None:
-    """Write a batch that removes records, with what is left of their range tombstone."""
+    """Write a removal batch, updating the range tombstone to `rest` or deleting it."""
     if rest is not None:
         batch.put(*rest.meta())
     else:

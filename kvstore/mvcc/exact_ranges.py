@@ -1,11 +1,11 @@
-"""The ranges in which an index that is still loading (kvstore.mvcc.known_keys) already equals LevelDB.
+"""Tracks the ranges in which the key index (kvstore.mvcc.known_keys) matches LevelDB while still loading.
 
-Even a scan of an empty range makes LevelDB step over all deleted records up to the next live one. A replay
-runs while the index loads, and may scan the records of a lease for each put (`leases.has_keys_outside`). That
+Even a scan of an empty range makes LevelDB step over all deleted records up to the next live one. Log replay
+runs while the index loads, and may scan a lease's records for each put (`leases.has_keys_outside`), which
 would take quadratic time.
 
-The index notes every write from the start. So once a range of LevelDB has been seen empty, the index has all
-records that it will ever hold.
+The index records every write from the start. So once a LevelDB range has been observed empty, the index is
+complete for that range from then on.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvstore.validation import IntervalSet
 
 ADDED_MAX: Final = 65_536
-"""After this many ranges, which take about 10 MB, all are forgotten."""
+"""The set is cleared after this many ranges (about 10 MB)."""
 
 
 class ExactRanges:

@@ -44,7 +44,7 @@ FORM = 1
 state: members compare only hashes of the same version."""
 
 SUPERSEDED_COST_BYTES = 16 * RECORD_COST_BYTES
-"""The cost of finding out whether an event is superseded: one or two reads."""
+"""Cost of checking whether an event is superseded: one or two reads."""
 
 
 def hash_revisions(view: SnapshotView, revision: int) -> Sliced[int]:
@@ -56,20 +56,20 @@ def hash_revisions(view: SnapshotView, revision: int) -> Sliced[int]:
 
 
 def hash_all(view: SnapshotView) -> Sliced[int]:
-    """Return the CRC-32 of every record that all members have in common: `c`, `k`, `r`, leases, alarms,
-    users and roles, sessions, and what members published. The applied index is left out: it differs between
+    """Return the CRC-32 of every record that all members have in common: `c`, `k`, `r`, leases, alarms, users
+    and roles, sessions, and published member attributes. The applied index is left out: it differs between
     members while there is nothing to apply."""
-    found = yield from _hash(view.latest(LATEST, LATEST_END), 0)
-    found = yield from _hash(view.scan(META_MEMBER, META_MEMBER[:-1] + b"\xff"), found)
+    crc = yield from _hash(view.latest(LATEST, LATEST_END), 0)
+    crc = yield from _hash(view.scan(META_MEMBER, META_MEMBER[:-1] + b"\xff"), crc)
     for record in (META_ALARMS, META_AUTH):
-        found = yield from _hash(view.scan(record, record + b"\x00"), found)
+        crc = yield from _hash(view.scan(record, record + b"\x00"), crc)
     # The leases' key index is left out: it may have stale entries, and each key records its lease anyway.
-    found = yield from _hash(view.scan(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), found)  # "0" follows "/"
+    crc = yield from _hash(view.scan(META_LEASE_CLOCK, META_LEASE[:-1] + b"0"), crc)  # "0" follows "/"
     # Stored responses are left out: the compiled code stores some of them in a shorter form.
     sessions = view.items(META_SESSIONS, META_SESSIONS + b"\xff")
-    found = yield from _hash(in_slices((record, value[:HEAD_BYTES]) for record, value in sessions), found)
-    found = yield from _hash_index(view, found)
-    return (yield from _hash_events(view, view.revision, found))
+    crc = yield from _hash(in_slices((record, value[:HEAD_BYTES]) for record, value in sessions), crc)
+    crc = yield from _hash_index(view, crc)
+    return (yield from _hash_events(view, view.revision, crc))
 
 
 def _hash(scan: Scan, found: int) -> Sliced[int]:
@@ -90,7 +90,7 @@ def _hash_index(view: SnapshotView, found: int) -> Sliced[int]:
         for record, flag in records:
             at = record[-REVISION_BYTES:]
             if at >= end:
-                continue  # of a large delete that is not done yet (kvstore.mvcc.deletes)
+                continue  # written ahead by an unfinished large delete (kvstore.mvcc.deletes)
             if last and not (at < bound and record[:-REVISION_BYTES] == last[:-REVISION_BYTES]):
                 found = crc32(last, found)
             last = b""
@@ -136,8 +136,8 @@ def _is_superseded(view: SnapshotView, record: bytes, event: bytes) -> bool:
     if latest is not None:
         newest = unpack_header(latest)[1]
         if newest <= view.compact_revision:
-            # Either this version is the newest, or there is a later one at or below the compact revision. To
-            # look for that one would cost ten times as much.
+            # Either this version is the newest, or a later one exists at or below the compact revision.
+            # Seeking that version would cost ten times as much.
             return bool(newest != main)
     unwritten = view.unwritten(name, name + b"\x00")
     if is_deleted_since(unwritten, name, main, view.compact_revision, lambda: stored_of_event(event, key)):

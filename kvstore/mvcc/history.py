@@ -48,10 +48,10 @@ from kvstore.mvcc.view import View
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 VERSIONS_WALKED_MAX = 16
-"""Versions of one key that a read at an old revision steps over before it seeks instead."""
+"""How many versions of one key a historical read steps over before it seeks instead."""
 
 VERSIONS_CHUNK = 256
-"""Records of the index that Python walks between two yield points: half a millisecond."""
+"""Index records walked in Python between two yield points: about half a millisecond."""
 
 LEASED_CHUNK = 32
 """Keys of a lease handled between two yield points. Each takes three reads."""
@@ -60,7 +60,7 @@ EVENTS_BYTES = 1024 * 1024
 """After reading this much, `events_after` stops at the next revision boundary."""
 
 FOUND_BYTES_MAX = 64 * 1024 * 1024
-"""How much `events_after` returns at most: a few hundred thousand deletes."""
+"""Maximum result size of `events_after`: a few hundred thousand deletes."""
 
 COUNT_CHUNK = 1024
 """Records counted between two yield points."""
@@ -72,7 +72,7 @@ class Version(NamedTuple):
     prefix: bytes
     """The common prefix of its `k` records."""
     record: bytes
-    """The `k` record of the version; empty if none is that old."""
+    """The version's `k` record; empty if the key has no version that old."""
     flag: bytes
 
     @property
@@ -84,7 +84,7 @@ def versions_at(
     view: View, start: bytes, stop: bytes, revision: int
 ) -> Generator[Version | None, None, None]:
     """Yield every key with `k` records in [start, stop), in order. None is a yield point, before which all
-    earlier keys have been yielded. Unwritten tombstones do not count."""
+    earlier keys have been yielded. Unwritten tombstones are ignored."""
     bound = pack_revision(revision + 1, 0)
     walked = 0
     while True:
@@ -215,7 +215,7 @@ def gap_end(view: View, revision: int) -> int:
 
 
 class RevisionSkipped(Exception):
-    """A restore has skipped the revisions from the requested one up to `end`."""
+    """A restore skipped the revisions from the requested revision up to `end`."""
 
     def __init__(self, end: int) -> None:
         super().__init__(end)
@@ -223,7 +223,7 @@ class RevisionSkipped(Exception):
 
 
 class RevisionTooLarge(Exception):
-    """One revision has more events than `events_after` returns. `records` are the first of them."""
+    """A single revision exceeds the size limit of `events_after`. `records` holds its first events."""
 
     def __init__(self, revision: int, records: list[Record]) -> None:
         super().__init__(revision)
@@ -239,7 +239,7 @@ def events_after(
     that is too large. Raises RevisionSkipped or RevisionTooLarge if that comes first."""
     if after < view.revision and (end := gap_end(view, after + 1)):
         raise RevisionSkipped(end)
-    found: list[Record] = []
+    matches: list[Record] = []
     read_bytes = worked = found_bytes = through = found_earlier = 0
     main = b""
     records = one_by_one(event_records(view.without_values(), view.revision, after))
@@ -253,8 +253,8 @@ def events_after(
         if not record.startswith(main) or not main:
             revision = unpack_revision(record, len(EVENT))[0]
             if read_bytes >= EVENTS_BYTES or 0 < through < revision - 1:
-                return found, through
-            main, through, found_earlier = record[: len(EVENT) + 8], revision, len(found)
+                return matches, through
+            main, through, found_earlier = record[: len(EVENT) + 8], revision, len(matches)
         key = key_of_event(event)
         if (wanted := is_wanted(key)) and len(event) == EVENT_HEAD_BYTES + len(key) + HEADER_BYTES:
             event = view.get(record) or event  # its value is in a file, or empty
@@ -262,20 +262,19 @@ def events_after(
         read_bytes += cost
         worked += cost
         if wanted:
-            found.append((record, event))
+            matches.append((record, event))
             found_bytes += cost
             if found_bytes > FOUND_BYTES_MAX:
                 if found_earlier:
-                    return found[:found_earlier], through - 1
-                raise RevisionTooLarge(through, found)
+                    return matches[:found_earlier], through - 1
+                raise RevisionTooLarge(through, matches)
         if worked >= SLICE_BYTES:
             worked = 0
             yield
-    return found, through or view.revision
+    return matches, through or view.revision
 
 
 def index_records(view: View) -> Scan:
-    """Scan all `k` records."""
     scan = view.scan(INDEX, INDEX_END)
     for deleted in view.unwritten(LATEST, LATEST_END):
         scan = in_slices(_merged(one_by_one(scan), _unwritten_index(view, deleted)))
@@ -326,7 +325,7 @@ def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> 
             while following is None or following < record:
                 yield following
                 following = next(more, _END)
-            if following == record:  # an old state may have it written ahead (`event_records`)
+            if following == record:  # an old state may have written the tombstone ahead (`event_records`)
                 following = next(more, _END)
         yield record
     while following is not _END:

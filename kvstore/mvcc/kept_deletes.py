@@ -31,27 +31,27 @@ _KEY_AT = len(META_KEPT_DELETES) + REVISION_BYTES
 def keep(
     db: Any, batch: Any, compact_revision: int, swept: bytes, end: bytes, deletes: Iterable[bytes]
 ) -> None:
-    """Add to `batch` what a slice keeps, which moves the cursor from `swept` to `end`. `deletes`: those of
-    the compact revision in between, each as its packed revision and its key."""
+    """Add a slice's kept deletes to `batch`, and move the marker from `swept` to `end`. `deletes`: the
+    compact revision's deletes in that interval, each as packed revision plus key."""
     begin = pack_revision(compact_revision, 0)
     if end < begin:
         return
     if swept >= begin:
         if db.raw.get(META_KEPT_DELETES + swept, verify_checksums=True) is None:
-            return  # some are lost already
+            return  # some deletes are already lost
         batch.delete(META_KEPT_DELETES + swept)
     for name in (*deletes, end):
         batch.put(META_KEPT_DELETES + name, b"")
 
 
 def are_complete(view: View, swept: bytes) -> bool:
-    """Return whether the sweep, which is within the compact revision, has lost none of its events."""
+    """Return whether all events of the compact revision are retained, given a sweep cursor inside it."""
     marker = META_KEPT_DELETES + swept
     return any(view.keys(marker, marker + b"\x00"))
 
 
 def events(view: View) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the deletes of the compact revision that the sweep has moved, as the `r` records they were."""
+    """Yield the deletes of the compact revision that the sweep has moved, as `r` records."""
     start, stop = (META_KEPT_DELETES + pack_revision(view.compact_revision + step, 0) for step in (0, 1))
     for record in view.keys(start, stop):
         if key := record[_KEY_AT:]:
@@ -59,7 +59,7 @@ def events(view: View) -> Iterator[tuple[bytes, bytes]]:
 
 
 def outdated(db: Any, compact_revision: int, limit: int) -> list[bytes]:
-    """Return the first records that earlier compactions have kept."""
+    """Return up to `limit` records left over from earlier compactions."""
     stop = META_KEPT_DELETES + pack_revision(compact_revision, 0)
     with db.raw.iterator(
         start=META_KEPT_DELETES, stop=stop, include_value=False, verify_checksums=True, fill_cache=False

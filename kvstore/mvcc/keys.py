@@ -39,9 +39,8 @@ META_SWEPT = META + b"swept"
 META_RANGE_TOMBSTONE = META + b"doom/"
 META_MEMBER = META + b"member/"
 META_BASE = META + b"base"
-"""In a restored cluster, this record names the backup that its log builds on
-(`kvstore.snapshots.restore.Base`), the same on every member. Without this record an empty state with a log
-from index 1 would look complete."""
+"""In a restored cluster, identifies the backup that the log builds on (`kvstore.snapshots.restore.Base`). It
+is the same on every member. Without it, an empty state with a log from index 1 would look complete."""
 META_ACK_POLICY = META + b"ack-policy"
 """Only in a backup: its cluster's id in hex, a space, and that cluster's ack policy as text. Releases up to
 0.12 restore it into the state, and copy it into later backups, where the id shows that it is stale."""
@@ -54,7 +53,7 @@ META_LEASED = META + b"leased/"
 META_KEPT_DELETES = META_LEASED + bytes(8) + b"/"
 """The prefix of the compact revision's deletes; see kvstore.mvcc.kept_deletes."""
 META_SESSIONS = META + b"session"
-"""The common prefix of the next two; see kvstore.mvcc.sessions."""
+"""Common prefix of `META_SESSION_FLOOR` and `META_SESSION`; see kvstore.mvcc.sessions."""
 META_SESSION_FLOOR = META_SESSIONS + b"-floor"
 META_SESSION = META_SESSIONS + b"/"
 
@@ -63,15 +62,15 @@ INDEXED = (
     (META + b"lease", META_KEPT_DELETES),
     (META_KEPT_DELETES[:-1] + b"0", META + b"leasf"),
 )
-"""The ranges of records that kvstore.mvcc.known_keys has in memory: keys, and everything about leases."""
+"""The record ranges that kvstore.mvcc.known_keys holds in memory: keys and all lease records."""
 INDEXED_PREFIXES = (LATEST, META + b"lease")
 
 FORMAT = 2
 """Stored under META_FORMAT in a state that keeps all values in LevelDB. An empty state begins with it."""
 FORMAT_WITH_LEASES = 3
-"""The format in the header of a backup of such a state, if it has leases."""
+"""Format in the header of a backup of a `FORMAT` state that has leases."""
 FORMAT_WITH_AUTH = 4
-"""The same if it has users or roles."""
+"""Format in the header of a backup of a `FORMAT` state that has users or roles."""
 FORMAT_WITH_VALUE_FILES = 5
 """Stored under META_FORMAT once a state may keep large values in files beside LevelDB (ADR 0039)."""
 
@@ -134,7 +133,7 @@ class Span(NamedTuple):
         return self.end is not None and self.end != b"" and self.key >= self.end
 
     def overlaps(self, other: Span | None) -> bool:
-        """Return whether some key is in both. `other` must be a range with an upper bound, or None."""
+        """Return whether the spans share a key. `other` must be a range with an upper bound, or None."""
         if other is None or self.is_empty:
             return False
         assert other.end
@@ -152,10 +151,10 @@ class Span(NamedTuple):
 
 
 def request_span(key: bytes, range_end: bytes) -> Span:
-    """Return the keys that (key, range_end) of a request name.
+    """Convert a request's (key, range_end) to a span.
 
-    An absent range_end means one key, and one zero byte means every key >= `key` (etcd's rule; so if key and
-    range_end are one zero byte each, they mean all keys). No key is missed by that, since no key is empty.
+    As in etcd, an empty range_end means one key, and a single zero byte means every key >= `key`. So a zero
+    byte for both selects all keys, since keys cannot be empty.
     """
     if not range_end:
         return Span(key, None)
@@ -168,7 +167,7 @@ def index_prefix(key: bytes) -> bytes:
 
 
 def index_prefix_end(prefix: bytes) -> bytes:
-    """Return the bound above all records that begin with `prefix` (one of `index_prefix`)."""
+    """Return the exclusive upper bound of the records under an `index_prefix`."""
     return prefix[:-1] + b"\x02"
 
 
@@ -193,7 +192,6 @@ def tombstone_event(key: bytes) -> bytes:
 
 
 def key_of_event(event: bytes) -> bytes:
-    """Return the key that an `r` record is about."""
     _, length = unpack_event_head(event)
     return event[EVENT_HEAD_BYTES : EVENT_HEAD_BYTES + length]
 
@@ -210,12 +208,11 @@ def stored_of_event(event: bytes, key: bytes) -> bytes:
 
 
 def member_meta(member_id: int) -> bytes:
-    """Return the key under which a member's published attributes are kept."""
+    """Return the record key for a member's published attributes."""
     return META_MEMBER + META_NUMBER.pack(member_id)
 
 
 def lease_meta(lease_id: int) -> bytes:
-    """Return the key under which a lease is kept."""
     return META_LEASE + LEASE_ID.pack(lease_id)
 
 
@@ -226,7 +223,6 @@ def leased_meta(lease_id: int, key: bytes = b"") -> bytes:
 
 
 def is_own(record: bytes) -> bool:
-    """Return whether a record is about this cluster or one of its members, and therefore not part of a
-    backup."""
+    """Return whether a record is specific to this cluster or its members, and so excluded from backups."""
     is_named = record in (META_FORMAT, META_POSITION, META_BASE, META_ALARMS)
     return is_named or record.startswith((META_MEMBER, META_SESSIONS))

@@ -40,10 +40,11 @@ INDEX_BYTES_MAX: Final = 1024 * 1024 * 1024
 """Enough for ten million keys of 60 bytes. With the default retentions, a coordinator has up to 7.4 million
 at 20 transactions a second (ADR 0049)."""
 SMALL_INDEX_BYTES: Final = 512 * 1024 * 1024
-"""An index may have this size however little memory there is."""
+"""Lower bound on the index size limit, regardless of available memory."""
 MEMORY_SHARE: Final = 3
-"""The limit is the memory divided by this. The allocator adds a quarter to the index, and a member under load
-may need 1.2 GiB for caches and buffers. All that fits into the 2 GiB of deploy/kubernetes.yaml."""
+"""The size limit is the available memory divided by this. The allocator adds a quarter to the index, and a
+member under load may need 1.2 GiB for caches and buffers. The total fits in the 2 GiB of
+deploy/kubernetes.yaml."""
 
 
 def known_keys(*, is_empty: bool) -> KnownKeys | None:
@@ -87,13 +88,13 @@ def memory_limit_bytes(root: Path = Path("/")) -> int:
     """Return the machine's memory, or the limit of a container or service (a cgroup) if that is lower."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     cgroups = root / "sys/fs/cgroup"
-    files = [cgroups / "memory/memory.limit_in_bytes"]  # version 1, as a container sees it
+    files = [cgroups / "memory/memory.limit_in_bytes"]  # cgroup v1, as seen from a container
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text(errors="replace").splitlines():
             if line.startswith("0::/"):
-                own = Path(line.removeprefix("0::/"))
-                files += [cgroups / group / "memory.max" for group in (own, *own.parents)]
+                cgroup = Path(line.removeprefix("0::/"))
+                files += [cgroups / group / "memory.max" for group in (cgroup, *cgroup.parents)]
     for file in files:
-        with suppress(OSError, ValueError):  # there is no such file, or it says "max"
+        with suppress(OSError, ValueError):  # the file is missing, or contains "max"
             limits.append(int(file.read_bytes()))
     return min(limits)

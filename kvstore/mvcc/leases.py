@@ -68,7 +68,7 @@ KEYS_AT_ONCE: Final = 128
 """How many keys of a lease are handled between two yield points."""
 
 TTL_EXPONENT_MAX: Final = 23
-"""Leases are counted by their TTL in powers of two up to this one, as etcd does: 2**23 s are 97 days."""
+"""Exponent of the last finite TTL histogram bucket, as in etcd: 2**23 s is 97 days."""
 
 _LEASE: Final = Struct(">qq")
 LEASE_BYTES: Final = _LEASE.size
@@ -87,7 +87,6 @@ class Lease(NamedTuple):
 
     @classmethod
     def unpacked(cls, data: bytes) -> Lease:
-        """The inverse of `packed`. Raises struct.error for invalid data."""
         return cls(*_LEASE.unpack(data))
 
     @classmethod
@@ -99,7 +98,7 @@ class Lease(NamedTuple):
         return self.end_ms <= clock_ms
 
     def left_ms(self, clock_ms: int) -> int:
-        """Return the remaining time that is guaranteed."""
+        """Return the guaranteed remaining time."""
         return max(self.end_ms - ADVANCE_MS_MAX - clock_ms, 0)
 
 
@@ -113,7 +112,7 @@ class LeaseCounts:
         """The number of revoked leases, including those that have expired."""
         self.expired = 0
         self.granted_s = 0
-        """The sum of the times to live with which leases were granted."""
+        """Sum of the TTLs of all granted leases."""
         self.granted_by_ttl = [0] * (TTL_EXPONENT_MAX + 2)
         """A histogram of TTLs: bucket n counts those in (2**(n-1), 2**n] s, and the last bucket all longer
         ones."""
@@ -125,7 +124,7 @@ class LeaseCounts:
 
 
 def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[int | Renewed]:
-    """Apply a command about leases; return its result, usually the revision. Raises ApiError."""
+    """Apply a lease command and return its result, usually the revision. Raises ApiError."""
     kind = command.WhichOneof("command")
     if kind == "grant":
         _grant(state, command.grant.id, command.grant.ttl_s)
@@ -147,7 +146,7 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
             lease = _find(state, lease_id)
             if lease is not None and lease.is_expired(clock_ms(state)):
                 yield from _end(state, lease_id)
-                state.end_command()  # each has a revision of its own
+                state.end_command()  # each expired lease gets its own revision
                 counts.revoked += 1
                 counts.expired += 1
     else:
@@ -156,9 +155,8 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
 
 
 def clock_ms(view: View) -> int:
-    """Return the current value of the lease clock."""
-    shown = view.get(META_LEASE_CLOCK)
-    return 0 if shown is None else int(META_NUMBER.unpack(shown)[0])
+    stored = view.get(META_LEASE_CLOCK)
+    return 0 if stored is None else int(META_NUMBER.unpack(stored)[0])
 
 
 def is_quick(command: LeaseCommand) -> bool:
@@ -187,7 +185,7 @@ def keys_of(view: View, lease_id: int) -> Sliced[list[bytes]]:
 
 
 def bounds_of(view: View, lease_id: int) -> Span | None:
-    """Return a range that includes all keys attached to this lease; None if it certainly has none."""
+    """Return a range that includes all keys attached to this lease; None if its key index is empty."""
     names = leased_meta(lease_id)
     last = view.last(names, names[:-1] + b"0")  # "0" follows "/"
     return (
@@ -196,8 +194,8 @@ def bounds_of(view: View, lease_id: int) -> Span | None:
 
 
 def has_keys_outside(view: View, lease_id: int, start: bytes, end: bytes) -> bool:
-    """Return whether a key outside [start, end) is attached to this lease. An empty `end` is no bound. The
-    keys inside are not scanned. Stale entries of the index, which differ between members, do not count."""
+    """Return whether a key outside [start, end) is attached to this lease. An empty `end` means unbounded.
+    The keys inside are not scanned. Stale index entries, which differ between members, are ignored."""
     below = _indexed_keys(view, lease_id, end=start) if start else ()
     above = _indexed_keys(view, lease_id, end) if end else ()
     return any(has_lease(view, key, lease_id) for key in chain(below, above))
@@ -205,7 +203,7 @@ def has_keys_outside(view: View, lease_id: int, start: bytes, end: bytes) -> boo
 
 def _indexed_keys(view: View, lease_id: int, start: bytes = b"", end: bytes = b"") -> Iterator[bytes]:
     """Yield the keys of [start, end) in this lease's index, in order, including stale entries. An empty `end`
-    is no bound."""
+    means unbounded."""
     names = leased_meta(lease_id)
     stop = names + end if end else names[:-1] + b"0"  # "0" follows "/"
     return (name[len(names) :] for name in view.keys(names + start, stop))
@@ -223,7 +221,7 @@ def _find(state: Overlay, lease_id: int) -> Lease | None:
 
 def _grant(state: Overlay, lease_id: int, ttl_s: int) -> None:
     if not lease_id:
-        raise LEASE_NOT_FOUND.error()  # as etcd
+        raise LEASE_NOT_FOUND.error()  # as in etcd
     if not 0 < ttl_s <= TTL_S_MAX:
         raise LEASE_TTL_TOO_LARGE.error()
     if state.get(lease_meta(lease_id)) is not None:
@@ -268,15 +266,13 @@ def _move_clock(state: Overlay, from_ms: int, to_ms: int) -> None:
 
 
 class LeaseTable:
-    """The leases of a store, in memory: which exist, and which have expired.
+    """In-memory mirror of the state's lease records, with an expiry queue.
 
-    It mirrors the records of the state. Only the leader needs to know what is due, but any member may become
-    the leader at any time.
+    Only the leader needs to know which leases have expired, but any member may become leader at any time.
     """
 
     def __init__(self) -> None:
         self.clock_ms = 0
-        """The current value of the lease clock."""
         self._leases: dict[int, Lease] = {}
         self._expiries: list[tuple[int, int]] = []
         """A heap of (expiry time, lease id). A renewal does not touch the heap: the new expiry time is pushed
@@ -293,7 +289,7 @@ class LeaseTable:
         return self._leases.get(lease_id)
 
     def ids(self) -> list[int]:
-        """Return all leases. The one with the least time left comes first."""
+        """Return all lease ids, ordered by expiry time."""
         return sorted(self._leases, key=lambda lease_id: (self._leases[lease_id].end_ms, lease_id))
 
     def update(self, record: bytes, value: bytes | None) -> None:
@@ -313,8 +309,8 @@ class LeaseTable:
             self._queue(lease_id, lease.end_ms)
 
     def expired(self, count_max: int) -> list[int]:
-        """Return at most `count_max` expired leases. If there are more, take the newest and the oldest in
-        equal parts: so a lease does not wait for a backlog of earlier ones, and none waits forever."""
+        """Return at most `count_max` expired leases. With a backlog, take half from the newest and half from
+        the oldest, so that new expiries are not stuck behind it and old ones do not starve."""
         while self._expiries and self._expiries[0][0] <= self.clock_ms:
             end_ms, lease_id = heappop(self._expiries)
             if self._queued.get(lease_id) != end_ms:

@@ -8,7 +8,7 @@ two ways to serve a page, and remembers enough for each that the next page does 
     from history            Without the index, or if the events would cost more than the range's history. Only
                             the keys between the nearest earlier page and this one are counted.
 
-What is remembered are facts about fixed revisions, so no write invalidates them.
+The cached data describes fixed revisions, so no write invalidates them.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from kvstore.slices import Sliced
 COUNTS_MAX: Final = 1024
 DIFFS_MAX: Final = 128
 DIFF_BYTES_MAX: Final = 256 * 1024
-"""A diff holds a few thousand keys, and all of them together take at most 32 MiB."""
+"""Size limit of one diff (a few thousand keys). All diffs together take at most 32 MiB."""
 KEY_OVERHEAD_BYTES: Final = 48
 BOUND_BYTES_MAX: Final = 4096
-"""Nothing is remembered of ranges with longer bounds, which are rare."""
+"""Ranges with longer bounds are rare, and are not cached."""
 
 EVENT_UNIT_BYTES: Final = 2048
-"""An event costs one unit, like a record of history, and one more for so many bytes."""
+"""An event costs one unit, like a history record, plus one per this many bytes."""
 SLICE_UNITS: Final = 256
 
 Name = TypeVar("Name")
@@ -41,16 +41,16 @@ Fact = TypeVar("Fact")
 
 
 class KeyDiff(NamedTuple):
-    """Which keys of `span` exist at only one of two revisions. Concurrent reads share it."""
+    """The keys of `span` that exist at only one of two revisions. Shared by concurrent reads."""
 
     span: Span
     old_revision: int
     new_revision: int
     units_left: int
-    """What further events may cost, before it is cheaper to read history."""
+    """Remaining budget for reading events. Beyond it, reading history is cheaper."""
     created: Sequence[bytes] = ()
     deleted: Sequence[bytes] = ()
-    """Both are sorted."""
+    """`created` and `deleted` are sorted."""
     size_bytes: int = 0
 
     def advanced(self, view: SnapshotView) -> Sliced[KeyDiff | None]:
@@ -79,7 +79,7 @@ class KeyDiff(NamedTuple):
         return KeyDiff(self.span, self.old_revision, view.revision, units_left, created, deleted, size_bytes)
 
     def growth(self, first: bytes) -> int:
-        """Return by how much the number of keys from `first` on has grown."""
+        """Return the net change in the number of keys >= `first`."""
         created, deleted = (len(keys) - bisect_left(keys, first) for keys in (self.created, self.deleted))
         return created - deleted
 
@@ -116,19 +116,19 @@ def _add(key: bytes, keys: list[bytes], opposite: list[bytes]) -> int:
 
 
 class PageCache:
-    """What a member remembers of recent lists. The pages of a list share the revision and the range's end."""
+    """Cached counts and diffs of recent paginated lists, keyed by revision and range."""
 
     def __init__(self) -> None:
         self._counts: dict[tuple[int, Span], int] = {}
         self._diffs: dict[tuple[int, bytes | None], KeyDiff | None] = {}
-        """None: the diff has cost too much, so the rest of the list is read from history."""
+        """None means that the diff exceeded its budget, so the rest of the list is read from history."""
 
     def diff(
         self, view: SnapshotView, span: Span, revision: int, units: int, *, has_more: bool
     ) -> Sliced[KeyDiff | None]:
         """Return a diff from `revision` to `view` that covers `span`, as `KeyDiff.advanced` does.
 
-        `units`: what a new diff may cost. `has_more`: whether further pages are likely.
+        `units`: the budget for a new diff. `has_more`: whether further pages are likely.
         """
         name, empty = (revision, span.end), KeyDiff(span, revision, revision, units)
         diff = self._diffs.get(name, empty)
@@ -164,7 +164,7 @@ def _has_short_bounds(span: Span) -> bool:
 
 
 def _remember(cache: dict[Name, Fact], name: Name, fact: Fact, count_max: int) -> None:
-    """Store a fact, and evict the one that was stored least recently."""
+    """Insert a cache entry, evicting the least recently inserted one if the cache is full."""
     cache.pop(name, None)
     cache[name] = fact
     if len(cache) > count_max:

@@ -5,10 +5,10 @@ order of keys. So it seeks in the index for each event, which costs as much as s
 records. If a large share of the history is to be swept, it first scans the whole index once, where each
 version follows its predecessor, and keeps the pairs in memory.
 
-They are only a cache: the scan writes nothing, and the sweep seeks whatever it does not find here. A pair
-stays true until the sweep reaches its event, since a put is removed only for the event that follows it. There
-are two exceptions: a tombstone removes itself, and a deferred delete comes between two versions later. In
-both cases the next version is the key's first since a delete, whose predecessor the sweep never asks for.
+The pairs are only a cache: the scan writes nothing, and the sweep seeks whatever it does not find here. A
+pair stays valid until the sweep reaches its event, since a put is removed only for the event that follows it.
+There are two exceptions: a tombstone removes itself, and a deferred delete comes between two versions later.
+In both cases the next version is the key's first since a delete, whose predecessor the sweep never looks up.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from kvstore import accelerated
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, REVISION_BYTES, SUB_MAX, pack_revision
 
 SCAN_SHARE_MIN = 1 / 8
-"""The index is scanned if this share of the history is to be swept. For less, seeks are cheaper."""
+"""Minimum share of the history to sweep for an index scan to be cheaper than seeks."""
 SCAN_SLICE_BYTES = 128 * 1024
 """How much of the index a slice scans, with `_RECORD_COST_BYTES` for each record: about a millisecond."""
 PAIRS_BYTES_MAX = 32 * 1024 * 1024
-"""Memory for a million pairs. Those of later revisions are left to another scan."""
+"""Enough for a million pairs. Pairs for later revisions are left to the next scan."""
 GROUP_BYTES_MAX = 1024 * 1024
 """A group is unpacked in one step, which takes a few milliseconds at this size. Only large deletes exceed
 it, and their seeks are in order."""
@@ -34,7 +34,7 @@ it, and their seeks are in order."""
 _RECORD_COST_BYTES: Final = 32
 _PAIR: Final = Struct(f"{REVISION_BYTES}s{REVISION_BYTES}s")
 _GROUP_NAME_BYTES: Final = 7
-"""A group holds the pairs of 256 revisions, which have so many leading bytes in common."""
+"""A group holds the pairs of 256 revisions, which share this many leading bytes."""
 _LAST_OF_GROUP: Final = pack_revision(255, SUB_MAX)[_GROUP_NAME_BYTES:]
 
 
@@ -52,9 +52,9 @@ class Predecessors:
         self._through = b""
         """The last revision that the current scan covers."""
         self._scan_from = b""
-        """The record at which the scan continues; empty if it has ended."""
+        """The record at which the scan resumes; empty when no scan is running."""
         self._groups: defaultdict[bytes, bytearray] = defaultdict(bytearray)
-        """The pairs, packed: in a dictionary they would take five times the memory."""
+        """Packed pairs. A dict would take five times the memory."""
         self._size_bytes = 0
         self._unpacked: dict[bytes, bytes] = {}
         """The group that the sweep has reached."""
@@ -80,15 +80,14 @@ class Predecessors:
             self._drop_last_groups()
 
     def get(self, revision: bytes) -> bytes | None:
-        """Return the predecessor of the event at `revision`, if it is known. Ask in ascending order."""
-        found = self._unpacked.get(revision)
-        if found is None and (group := self._groups.pop(revision[:_GROUP_NAME_BYTES], None)):
+        """Return the predecessor of the event at `revision`, if it is known. Call in ascending order."""
+        predecessor = self._unpacked.get(revision)
+        if predecessor is None and (group := self._groups.pop(revision[:_GROUP_NAME_BYTES], None)):
             self._unpacked = dict(_PAIR.iter_unpack(group))
             return self._unpacked.get(revision)
-        return found
+        return predecessor
 
     def clear(self) -> None:
-        """Forget all pairs, and free their memory."""
         self._through = self._scan_from = b""
         self._groups.clear()
         self._unpacked = {}
@@ -109,7 +108,7 @@ class Predecessors:
         self._size_bytes += added_bytes
 
     def _drop_last_groups(self) -> None:
-        """Make room by giving up the latest eighth of the groups."""
+        """Free memory by dropping the last eighth of the groups."""
         names = sorted(self._groups)
         kept = len(names) * 7 // 8
         for name in names[kept:]:
@@ -138,6 +137,6 @@ def find_pairs(
                 added_bytes += _PAIR.size
         left_bytes -= len(record) + _RECORD_COST_BYTES
         if left_bytes <= 0 and last:
-            return added_bytes, record  # it is read again, as the predecessor of the next one
+            return added_bytes, record  # re-read by the next slice, as the next record's predecessor
         last, last_prefix = record, prefix
     return added_bytes, b""

@@ -1,5 +1,4 @@
-"""A range tombstone deletes the newest versions of all keys in a range at once, or of those with a certain
-lease, by a single record.
+"""A range tombstone is a single record that deletes all keys in a range, or only those with a given lease.
 
 It marks the `c` records of the range with an older revision as deleted, although they are still in LevelDB.
 Every read of latest versions checks all range tombstones. kvstore.mvcc.deletes explains when one is created
@@ -22,14 +21,13 @@ from kvstore.mvcc.keys import (
 )
 
 RANGE_TOMBSTONES_MAX = 64
-"""At this many, the next command that may delete a range waits for the sweeper, since every read checks them
-all."""
+"""Every read checks all range tombstones, so at this limit possible range deletes wait for the sweeper."""
 
 _LENGTH = Struct(">I")
 _DEFERRED = 2**31
-"""A bit in the length of `start`: the delete is deferred, and its progress follows."""
+"""Flag in the length of `start`: the delete is deferred, and its progress follows."""
 _HAS_LEASE = 2**30
-"""Another bit: only keys with a lease are deleted, whose id comes first."""
+"""Flag in the same field: only the keys of one lease are deleted, and the lease id comes first."""
 _PROGRESS = Struct(">QI")
 """How many key tombstones are written, and the length of `unwritten_from`, which follows."""
 
@@ -43,22 +41,21 @@ class RangeTombstone(NamedTuple):
     sub: int
     """Sub-revision of the first key tombstone. With `revision` it identifies the range tombstone."""
     count: int = 0  # type: ignore[assignment]  # tuple.count is shadowed on purpose
-    """How many key tombstones belong to it; of a deferred delete, how many are written. Otherwise this and
-    `excluded` are known only until they are written."""
+    """Number of key tombstones; for a deferred delete, the number written so far. For other deletes, `count`
+    and `excluded` are known only until the key tombstones are written."""
     excluded: frozenset[bytes] = frozenset()
-    """Records in the range that the same command had written before, and so has deleted one by one."""
+    """Records in the range that the same command wrote earlier, and therefore deleted individually."""
     is_deferred: bool = False
     """Whether its key tombstones are written in the background. Such a delete is the only change of its
     revision, so any live key that it covers was written later."""
     unwritten_from: bytes = b""
-    """Of a deferred delete: the `c` record of the first key whose tombstone may be unwritten; empty if all
+    """For a deferred delete: the `c` record of the first key whose tombstone may be unwritten; empty if all
     are written."""
     lease_id: int = 0
     """Only versions with this lease are deleted; 0: all. Such a delete is always deferred."""
 
     @property
     def is_unwritten(self) -> bool:
-        """Whether some of its key tombstones are not written yet."""
         return bool(self.unwritten_from)
 
     @property
@@ -68,7 +65,7 @@ class RangeTombstone(NamedTuple):
         return (int.from_bytes(following) - 1).to_bytes(REVISION_BYTES)
 
     def meta(self) -> tuple[bytes, bytes]:
-        """Return the record that is kept until the deleted records are removed."""
+        """Return the metadata record, which is stored until the deleted records are removed."""
         name = META_RANGE_TOMBSTONE + pack_revision(self.revision, self.sub)
         size = len(self.start)
         if not self.is_deferred:
@@ -126,8 +123,8 @@ def is_deleted_since(
 ) -> bool:
     """Return whether an unwritten key tombstone follows the newest version of a key at or below `revision`.
 
-    That version is of the revision `main`, and `stored` returns its header and value. `record`: the key, as a
-    `c` record.
+    That version has revision `main`, and `stored` returns its header and value. `record`: the key, as a `c`
+    record.
     """
     return any(
         main < each.revision <= revision
@@ -144,7 +141,6 @@ def is_lease_index_needed(tombstones: Sequence[RangeTombstone], lease_id: int, r
 
 
 def overlapping(tombstones: Sequence[RangeTombstone], start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
-    """Return the tombstones that overlap [start, stop)."""
     return [each for each in tombstones if each.start < stop and start < each.stop] if tombstones else ()
 
 

@@ -47,7 +47,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.slices import Sliced
 
 Item: TypeAlias = tuple[bytes, bytes]
-"""A key, and header and value as stored. With keys_only the value is cut off."""
+"""A key and its stored header and value. With keys_only, the value is omitted."""
 
 RESPONSE_BYTES_MAX = 512 * 1024 * 1024
 """Keys and values in one response. A protobuf message is limited to 2 GiB, and the response exists three
@@ -56,7 +56,7 @@ times in memory while it is sent. Not configurable: a txn that exceeds it must f
 SORT_RUN = 2048
 
 PAGE_UNITS_MAX = 1024
-"""A range with few keys may have a long history. So its diff may cost as much as a full page, up to this."""
+"""A range with few keys may have a long history, so its diff may cost a full page, up to this limit."""
 
 ITEM_BYTES = 64
 """The overhead that is charged per item, in addition to its bytes."""
@@ -74,7 +74,6 @@ class Budget:
         self.share = share
 
     def charge(self, size_bytes: int) -> None:
-        """Deduct from the remaining size. Raises RESPONSE_TOO_LARGE."""
         self._left_bytes -= size_bytes
         if self._left_bytes < 0:
             raise RESPONSE_TOO_LARGE.error()
@@ -85,7 +84,7 @@ class RangeResult(NamedTuple):
     count: int  # type: ignore[assignment]  # tuple.count is shadowed on purpose
     more: bool
     revision: int
-    """The revision of the view, not the requested one. It goes into the header."""
+    """The view's revision (not the requested one), for the response header."""
 
 
 def check_revision(view: View, revision: int) -> None:
@@ -104,11 +103,10 @@ def range_over(
     hidden: Span | None = None,
     page_bytes: int = 0,
 ) -> Sliced[RangeResult]:
-    """Answer `request` from `view`. Raises ApiError.
+    """Execute `request` on `view`. Raises ApiError.
 
     `share`: a read's share of the memory budget for responses. A read may be refused when that budget is
-    exhausted, but a command that is being applied may not.
-    `hidden`: keys to treat as if they did not exist.
+    exhausted, but a command that is being applied may not. `hidden`: keys to treat as if they did not exist.
     `page_bytes`: if not 0, the request is a page, which ends before it exceeds this size.
     """
     check_revision(view, request.revision)
@@ -129,11 +127,11 @@ def range_over(
         order = RangeRequest.ASCEND
     sorts = order != RangeRequest.NONE
     by_value = sorts and target == RangeRequest.VALUE
-    # "The newest of a million keys" must not collect a million values to keep one.
+    # A query for the newest of a million keys must not load a million values.
     late_values = sorts and not by_value and limit > 0 and not request.keys_only
     if page_bytes:
         cut_first = cut_first or not sorts
-    elif revision:  # which txns fail as too large must never change (kvstore.commands)
+    elif revision:  # the set of txns that fail as too large must never change (kvstore.commands)
         late_values = False
     headers_only = late_values or (request.keys_only and not by_value)
     fetch = min(limit + 1, ALL) if cut_first and limit else ALL
@@ -144,9 +142,9 @@ def range_over(
         parts.append((yield from _find(scanned, visible, revision, request.limit, pages, needed)))
     if request.count_only:
         return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
-    found = chain.from_iterable([part.items for part in parts])
+    candidates = chain.from_iterable([part.items for part in parts])
     items, count, is_short = yield from _collect(
-        found, share, 0 if sorts else page_bytes, fetch, headers_only, wanted
+        candidates, share, 0 if sorts else page_bytes, fetch, headers_only, wanted
     )
     if is_short or (len(items) == fetch and span.end is not None):
         count = yield from _total(view, parts, revision, pages)
@@ -169,7 +167,7 @@ def range_over(
 
 
 def _filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
-    """Return the test of the min/max revision bounds (0: no bound), or None if there are none."""
+    """Return a predicate for the min/max revision bounds (0: no bound), or None if there are none."""
     mod_low, mod_high = request.min_mod_revision, request.max_mod_revision
     create_low, create_high = request.min_create_revision, request.max_create_revision
     if not (mod_low or mod_high or create_low or create_high):
@@ -193,7 +191,7 @@ class _Part(NamedTuple):
     span: Span
     items: Scan
     key_count: int | None
-    """None if the index cannot tell."""
+    """None if the index cannot provide the count."""
 
 
 def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache, needed: int) -> Sliced[_Part]:
@@ -201,7 +199,7 @@ def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache, n
     count = None if span.end is None else view.count(*span.latest())
     if count is None or not revision:
         return _Part(span, _stored(view, span, revision, needed), count)
-    # A command that is replayed after a crash may see events of deletes that it has yet to make.
+    # A command replayed after a crash may see events that its own deletes wrote ahead.
     if isinstance(view, SnapshotView):
         units = max(count, min(limit, PAGE_UNITS_MAX))
         diff = yield from pages.diff(view, span, revision, units, has_more=0 < limit < count)
@@ -219,20 +217,20 @@ def _collect(
     headers_only: bool = False,
     wanted: Callable[[bytes], bool] | None = None,
 ) -> Sliced[tuple[list[Item], int, bool]]:
-    """Return the first `fetch` items that are `wanted`, how many candidates were read, and whether a page
-    has ended early. Such a page has at least one item, and is followed by another."""
+    """Return the first `fetch` items that are `wanted`, the number of candidates read, and whether the page
+    was truncated. A truncated page has at least one item, and more items follow it."""
     items: list[Item] = []
     count = collected = 0
     bytes_max = page_bytes or RESPONSE_BYTES_MAX
-    for found in candidates:
-        count += len(found)
+    for chunk in candidates:
+        count += len(chunk)
         if wanted is not None:
-            found = [item for item in found if wanted(item[1])]
-        del found[fetch - len(items) :]
+            chunk = [item for item in chunk if wanted(item[1])]
+        del chunk[fetch - len(items) :]
         if headers_only:
-            found = [(key, stored[:HEADER_BYTES]) for key, stored in found]
-        sizes = [len(key) + len(stored) + ITEM_BYTES for key, stored in found]
-        fitting = len(found)
+            chunk = [(key, stored[:HEADER_BYTES]) for key, stored in chunk]
+        sizes = [len(key) + len(stored) + ITEM_BYTES for key, stored in chunk]
+        fitting = len(chunk)
         if collected + sum(sizes) > bytes_max:
             if not page_bytes:
                 raise RESPONSE_TOO_LARGE.error()
@@ -241,9 +239,9 @@ def _collect(
         if share is not None and not share.try_grow(size_bytes):
             raise TOO_MANY_REQUESTS.error()
         collected += size_bytes
-        items += found[:fitting]
-        if fitting < len(found) or len(items) == fetch:
-            return items, count, fitting < len(found)
+        items += chunk[:fitting]
+        if fitting < len(chunk) or len(items) == fetch:
+            return items, count, fitting < len(chunk)
         yield
     return items, count, False
 
@@ -321,7 +319,7 @@ def _sort_key(target: int) -> Callable[[Item], Any]:
 def _sort(items: list[Item], target: int, descending: bool, wanted_max: int) -> Sliced[list[Item]]:
     """Return `items`, which come in key order, sorted; only the first `wanted_max` of them if not 0.
 
-    Runs are sorted and then merged: one sort of a million items would hold the loop for a second.
+    Runs are sorted and then merged: one sort of a million items would block the loop for a second.
     """
     if target == RangeRequest.KEY:
         if descending:
@@ -348,7 +346,7 @@ def _sort(items: list[Item], target: int, descending: bool, wanted_max: int) -> 
 
 
 def _with_values(view: View, items: list[Item], revision: int) -> Iterator[Item]:
-    """Yield `items`, of which only the headers were kept, with their values as of `revision` (0: now)."""
+    """Yield header-only `items` with their values as of `revision` (0: now)."""
     for key, _ in items:
         stored = lookup(view, key, revision)
         assert stored is not None, "a key vanished from a view"
@@ -361,7 +359,7 @@ def _with_values(view: View, items: list[Item], revision: int) -> Iterator[Item]
 def fill_response(response: RangeResponse, result: RangeResult, budget: Budget | None = None) -> Sliced[None]:
     """Write `result` into `response`, and only the revision into its header. Empties `result.items`.
 
-    Raises RESPONSE_TOO_LARGE if they need more than is left of `budget`.
+    Raises RESPONSE_TOO_LARGE if the items exceed the remaining `budget`.
     """
     budget = budget or Budget()
     response.header.revision = result.revision
@@ -388,7 +386,6 @@ def add_items(response: RangeResponse, items: list[Item]) -> None:
 
 
 def fill_kv(kv: KeyValue, key: bytes, stored: bytes) -> None:
-    """Write a key and its stored version into a message."""
     kv.key = key
     kv.create_revision, kv.mod_revision, kv.version, kv.lease = unpack_header(stored)
     kv.value = stored[HEADER_BYTES:]
@@ -397,8 +394,8 @@ def fill_kv(kv: KeyValue, key: bytes, stored: bytes) -> None:
 def encode_items(items: list[Item], parts: list[bytes]) -> Sliced[None]:
     """Append the serialized `kvs` of `items` to `parts`, piece by piece. Empties `items`.
 
-    The pieces of a message, joined, are the message (protobuf merges them). So an answer of 100 MB is never
-    encoded in one turn of the loop.
+    Protobuf merges concatenated pieces into one message, so a 100 MB response never has to be encoded in one
+    loop iteration.
     """
     for chunk in drained(items):
         parts.append(encoded_items(chunk))

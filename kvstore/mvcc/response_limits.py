@@ -29,10 +29,10 @@ SMALL_BYTES: Final = 256 * 1024
 
 MEDIUM_BYTES: Final = 4 * MIB
 HEADROOM_BYTES: Final = 64 * MIB
-"""Responses of up to `MEDIUM_BYTES` may exceed the budget by this, since large pages can take all of it."""
+"""Responses up to `MEDIUM_BYTES` may exceed the budget by this much, since large pages can use all of it."""
 
 WAITING_READS_MAX: Final = 4096
-"""Further reads get `too many requests`. Whenever memory is freed, all that wait are examined."""
+"""Further reads get `too many requests`. Whenever memory is freed, all waiting reads are checked."""
 
 
 def _budget_for(size_bytes: int) -> int:
@@ -47,10 +47,10 @@ class ResponseMemory:
     def __init__(self) -> None:
         self.taken_bytes = 0
         self.waiting: dict[ResponseShare, asyncio.Event] = {}
-        """In the order of arrival."""
+        """Waiting reads, in arrival order."""
 
     def free(self, size_bytes: int) -> None:
-        """Pass freed memory on to the waiting reads. One that does not fit yet blocks no smaller one."""
+        """Hand freed memory to waiting reads. A read that does not fit yet does not block smaller ones."""
         self.taken_bytes -= size_bytes
         for share in list(self.waiting):
             if share.reserve_for_retry():
@@ -63,8 +63,7 @@ class ResponseShare:
     __slots__ = ("_is_exhausted", "_memory", "_size_bytes", "_taken_bytes", "_when_sent")
 
     def __init__(self, memory: ResponseMemory, when_sent: Callable[[Callable[[], None]], None]) -> None:
-        """Start with nothing reserved. `when_sent` registers a function to call once the answer is sent, or
-        will never be."""
+        """`when_sent` registers a callback that runs once the response is sent or abandoned."""
         self._memory = memory
         self._when_sent = when_sent
         self._size_bytes = 0
@@ -74,7 +73,8 @@ class ResponseShare:
     async def run(self, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read`, which grows this share, and retry it whenever it had to wait for memory.
 
-        It waits until its call is cancelled, as at the deadline: etcd's clients would not retry a refusal.
+        The wait lasts until the call is cancelled, for example at its deadline, because etcd clients would
+        not retry a rejection.
         """
         try:
             while True:
@@ -118,7 +118,7 @@ class ResponseShare:
         if self._size_bytes > _budget_for(self._size_bytes):
             raise RESPONSE_TOO_LARGE.error()
         self._shrink()
-        if self.reserve_for_retry():  # others may have freed theirs since the attempt failed
+        if self.reserve_for_retry():  # other reads may have freed memory since the attempt failed
             return
         if len(waiting) >= WAITING_READS_MAX:
             raise TOO_MANY_REQUESTS.error()

@@ -1,10 +1,10 @@
-"""Scans: records in the order of their keys, a list at a time.
+"""Scans: iterators that yield records in key order, in lists.
 
-Each list is one slice of work (kvstore.slices): it has at most `SLICE_RECORDS`, and ends with the record that
-brings it to `SLICE_BYTES`. So the layers above a view spend their Python calls on lists, and not on records.
+Each list is one slice of work (kvstore.slices). It has at most `SLICE_RECORDS` records, and ends once it
+reaches `SLICE_BYTES`. The layers above a view thus pay Python call overhead per list, not per record.
 
-An empty list stands for records that were skipped. It is a yield point for a consumer that otherwise pauses
-only after so much output.
+An empty list marks skipped records. It is a yield point for consumers that otherwise pause only after a
+certain amount of output.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ Scan: TypeAlias = Iterator[list[Record]]
 SLICE_RECORDS = 512
 
 ALL: Final = sys.maxsize
-"""The default for `needed`: how many records the consumer expects to take. A list ends at that one, so that
-no value is read in vain. The scan continues if it is asked for more."""
+"""The default for `needed`: how many records the consumer expects to take. A list ends at that count to avoid
+reading unneeded values, but the scan can still be continued."""
 
 
 def in_slices(items: Iterable[Record | None], needed: int = ALL) -> Scan:
-    """Return a scan of records that are found one by one. None among them is a yield point."""
+    """Group individual records into a scan. A None item is a yield point."""
     records: list[Record] = []
     size_bytes = 0
     for item in items:
@@ -67,10 +67,10 @@ def one_by_one(scan: Scan) -> Iterator[Record | None]:
 
 
 def filtered(records: list[Record], kept: list[Record]) -> list[list[Record]]:
-    """Return what a scan yields if only `kept` remain of `records`."""
+    """Return the lists that a scan yields when `records` are filtered down to `kept`."""
     return [kept, []] if 0 < len(kept) < len(records) else [kept]
 
 
 def between(records: list[Record], start: bytes, stop: bytes) -> list[Record]:
-    """Return those of the sorted `records` that are in [start, stop)."""
+    """Return the sorted `records` that lie in [start, stop)."""
     return records[bisect_left(records, (start, b"")) : bisect_left(records, (stop, b""))]

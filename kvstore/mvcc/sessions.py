@@ -13,7 +13,7 @@ or a late retry would be executed twice. So a session's id starts with its *birt
 before its first write. The state remembers the highest birth index that it has evicted, the *floor*, and an
 unknown session is expired unless it was born later. No clock is involved.
 
-The records are written in the same batch as the writes, and travel with snapshots. Backups leave them out.
+The records are written in the same batch as the writes, and are sent in snapshots. Backups leave them out.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ MIB: Final = 1024 * 1024
 # None of these limits is configurable: all members must agree on them.
 SESSIONS_MAX: Final = 65_536
 RESPONSE_BYTES_MAX: Final = 2 * MIB
-"""A larger response is not stored. A retry then learns only that the write was applied."""
+"""Larger responses are not stored, so a retry learns only that the write was applied."""
 SMALL_RESPONSE_BYTES: Final = 256
 LARGE_RESPONSES_BYTES_MAX: Final = 32 * MIB
-"""The total size of the stored responses that are not small. Beyond it, the oldest are dropped."""
+"""Limit on the total size of large stored responses. Beyond it, the oldest are dropped."""
 
 ID_BYTES: Final = 16
 TAG_BYTES: Final = 32
-"""A tag: the birth index and a random number, which make the id; the sequence number; the fingerprint. Each
-has 8 bytes, big endian."""
+"""Tag layout: birth index and random number (together the session id), sequence number, fingerprint. Each is
+8 bytes, big endian."""
 HEAD_BYTES: Final = 24
 """A record: the sequence number, the fingerprint, and a counter that orders all records. The response
 follows."""
 
 STORED_TRAILER: Final = "quorumlog-stored"
-"""Marks an error as the stored response of the write, and not just the failure of one attempt."""
+"""Marks an error as the write's stored response, rather than the failure of one attempt."""
 
 _NOT_STORED, _REVISION, _PLAIN_TXN, _DEFERRED_DELETE, _ERROR, _PUT, _DELETE, _TXN = range(8)
 """The first byte of a stored response. On disk: never renumber."""
@@ -70,7 +70,7 @@ def in_sessions(tags: Sequence[bytes], command: bytes) -> bytes:
 
 
 def split_tags(tags: bytes) -> list[bytes]:
-    """Return the tags of a SessionCommand; none if they are malformed."""
+    """Return the tags of a SessionCommand, or an empty list if they are malformed."""
     if len(tags) % TAG_BYTES:
         return []
     return [tags[at : at + TAG_BYTES] for at in range(0, len(tags), TAG_BYTES)]
@@ -84,7 +84,7 @@ def is_valid_record(record: bytes, value: bytes) -> bool:
 
 
 class Sessions:
-    """The session records of one state, in memory, the least recently used first."""
+    """In-memory copy of a state's session records, least recently used first."""
 
     def __init__(self, records: Iterable[tuple[bytes, bytes]] = (), floor: bytes | None = None) -> None:
         self._records = OrderedDict(sorted(records, key=lambda item: item[1][ID_BYTES:HEAD_BYTES]))
@@ -96,7 +96,7 @@ class Sessions:
         )
         self._large_bytes = sum(self._large.values())
         self.retries = 0
-        """How many writes have got a stored response since this state was opened."""
+        """Number of writes served from a stored response since this state was opened."""
 
     def __len__(self) -> int:
         return len(self._records)
@@ -107,7 +107,7 @@ class Sessions:
         return int.from_bytes(self._floor)
 
     def are_new(self, tags: Sequence[bytes], index: int) -> bool:
-        """Whether all these writes, in the log entry `index`, are to be executed."""
+        """Whether all these writes, in log entry `index`, are new and should be executed."""
         records, floor, present = self._records, self._floor, META_NUMBER.pack(index)
         for tag in tags:
             stored = records.get(META_SESSION + tag[:ID_BYTES])

@@ -1,4 +1,4 @@
-"""Stubs: what LevelDB holds of a `c` or `r` record whose value is in a value file (ADR 0039).
+"""Stubs: the LevelDB entry of a `c` or `r` record whose value is in a value file (ADR 0039).
 
     the record up to the end of its header, with the highest bit of its first byte set | pointer
 
@@ -16,11 +16,11 @@ from typing import Final, TypeAlias
 from kvstore.mvcc.keys import EVENT, EVENT_HEAD_BYTES, HEADER_BYTES, LATEST, unpack_event_head
 
 LARGE_BYTES_MIN = 1024
-"""Header and value go to a value file from this size on. Smaller ones are cheaper in LevelDB, which
+"""Minimum size of header plus value for storage in a value file. Smaller values are cheaper in LevelDB, which
 compresses them, and reads many at once."""
 
 POINTER: Final = Struct(">QQII")
-"""The number of the file, offset, length and CRC-32."""
+"""File number, offset, length and CRC-32."""
 POINTER_BYTES: Final = POINTER.size
 Pointer: TypeAlias = tuple[int, int, int, int]
 
@@ -58,12 +58,12 @@ def header_offset(record: bytes, value: bytes) -> int:
 
 
 def file_bytes(record: bytes, value: bytes) -> int:
-    """Return how much of a value file a record points to."""
+    """Return the number of value file bytes that a record points to."""
     return pointer_of(value)[2] if is_stub(record, value) else 0
 
 
 def whole_bytes(record: bytes, value: bytes) -> int:
-    """Return the size that a record has with its value."""
+    """Return a record's size including its value."""
     if len(value) < POINTER_BYTES or not is_stub(record, value):
         return len(value)
     return len(value) - HEADER_BYTES - POINTER_BYTES + pointer_of(value)[2]

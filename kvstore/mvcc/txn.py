@@ -1,9 +1,9 @@
 """Applies Put and Txn to the state.
 
 These functions run while a group of commands is applied, on every member, in log order. Their outcome depends
-on the command and the state, and on nothing else. A client's mistake is an ApiError, which is the result of
-the command and changes nothing: a txn checks the branch that it will run before it runs it. Nor does a
-command change anything if reading a value raises, so it can be applied again once that value is repaired.
+only on the command and the state. A client error raises ApiError, which becomes the command's result and
+changes nothing: a txn validates its chosen branch before running it. A command that fails to read a value
+also has no effect, so it can be retried once the value is repaired.
 
 If one command makes several changes, each has its own sub-revision: 0, 1, 2, ... in order.
 
@@ -56,7 +56,7 @@ PUTS_AT_ONCE = 64
 
 
 def put(state: Overlay, request: PutRequest) -> PutResponse | None:
-    """Apply a put and return the answer, or None if that contains only the revision.
+    """Apply a put and return the response, or None if it would contain only the revision.
 
     Raises LEASE_NOT_FOUND, KEY_NOT_FOUND.
     """
@@ -149,7 +149,7 @@ def is_plain(request: TxnRequest) -> bool:
 
 
 def txn(state: Overlay, request: TxnRequest) -> Sliced[TxnResponse]:
-    """Apply a txn that may write. Raises ApiError, and then has changed nothing."""
+    """Apply a txn that may write. Raises ApiError, in which case nothing has changed."""
     chosen = yield from _choose(state, request)
     _check_branch(state, request, iter(chosen))
     response = TxnResponse()
@@ -218,8 +218,7 @@ def value_reads(request: object) -> Iterator[RangeRequest]:
 
 
 def read_txn(view: View, request: TxnRequest, share: ResponseShare | None = None) -> Sliced[TxnResponse]:
-    """Answer a txn that only reads (`validation.is_read_only`) from `view`. `share`: as in `range_over`.
-    Raises ApiError."""
+    """Run a read-only txn (`validation.is_read_only`). `share`: as in `range_over`. Raises ApiError."""
     chosen = yield from _choose(view, request)
     _check_branch(view, request, iter(chosen))
     response = TxnResponse()
@@ -229,10 +228,9 @@ def read_txn(view: View, request: TxnRequest, share: ResponseShare | None = None
 
 
 def _choose(view: View, request: TxnRequest) -> Sliced[list[bool]]:
-    """Return which branch is taken by the txn and, in order, by each of its children that will run.
+    """Return the branch taken by the txn and, in order, by each nested txn that will run.
 
-    The state before the txn decides all of them: what one branch writes cannot influence a child's
-    comparison.
+    All comparisons use the state before the txn, so a branch's writes cannot affect a nested comparison.
     """
     succeeded = True
     for compare in request.compare:
@@ -254,15 +252,15 @@ def _branch(request: TxnRequest, succeeded: bool) -> Sequence[RequestOp]:
 def _holds(view: View, compare: Compare) -> Sliced[bool]:
     """True if the comparison holds for every key of its range.
 
-    A missing key compares as 0. But no comparison of a value holds for it, not even NOT_EQUAL: on the wire an
+    A missing key compares as 0. However, every value comparison fails for it, even NOT_EQUAL: on the wire an
     empty value and no value look the same.
     """
     if not compare.range_end:
         return _holds_for_key(view, compare)
-    found = yield from range_over(view, RangeRequest(key=compare.key, range_end=compare.range_end))
-    if not found.items:
+    result = yield from range_over(view, RangeRequest(key=compare.key, range_end=compare.range_end))
+    if not result.items:
         return _holds_for(compare, None)
-    for position, (_, stored) in enumerate(found.items, 1):
+    for position, (_, stored) in enumerate(result.items, 1):
         if not _compare(compare, stored):
             return False
         if not position % COUNT_CHUNK:
@@ -283,7 +281,7 @@ def _holds_for(compare: Compare, stored: bytes | None) -> bool:
 
 
 def _compare(compare: Compare, stored: bytes) -> bool:
-    # A target_union of another type than `target` reads as its default, 0 or empty: as in etcd.
+    # As in etcd, a target_union whose type does not match `target` reads as its default (0 or empty).
     create, mod, version, lease = unpack_header(stored)
     difference: int
     if compare.target == Compare.VALUE:
@@ -309,7 +307,7 @@ def _compare(compare: Compare, stored: bytes) -> bool:
 
 
 def _check_branch(view: View, request: TxnRequest, path: Iterator[bool]) -> None:
-    """Raise what any op that is about to run would raise. Puts come first, then reads, as in etcd."""
+    """Raise the first error that the chosen ops would hit. As in etcd, puts are checked first."""
     ops = list(_ops_on_path(request, path))
     for op in ops:
         if op.HasField("request_put"):
@@ -319,7 +317,8 @@ def _check_branch(view: View, request: TxnRequest, path: Iterator[bool]) -> None
             revision = op.request_range.revision
             if revision > view.revision:
                 raise FUTURE_REVISION.error()
-            # Negative is "now" for a plain Range, but in a txn it was compacted long ago: etcd's rule.
+            # As in etcd, a negative revision means "current" in a plain Range, but counts as compacted in a
+            # txn.
             if revision and revision < view.compact_revision:
                 raise COMPACTED.error()
 
@@ -350,34 +349,35 @@ def _run(
 ) -> Sliced[None]:
     """Run the chosen branch. `state` is the view itself if writing is allowed.
 
-    As in etcd, a child's answer has an empty header, and the headers of its ops only a revision.
+    As in etcd, a nested txn's response has an empty header, and op headers contain only a revision.
     """
     response.succeeded = next(path)
     response.header.SetInParent()
     for op in _branch(request, response.succeeded):
-        answer = response.responses.add()
+        op_response = response.responses.add()
         kind = op.WhichOneof("request")
         if kind == "request_range":
-            found: RangeResult = yield from range_over(view, op.request_range, share=budget.share)
-            yield from fill_response(answer.response_range, found, budget)
+            result: RangeResult = yield from range_over(view, op.request_range, share=budget.share)
+            yield from fill_response(op_response.response_range, result, budget)
         elif kind == "request_txn":
-            yield from _run(view, op.request_txn, answer.response_txn, path, state, budget)
+            yield from _run(view, op.request_txn, op_response.response_txn, path, state, budget)
         elif state is None:
             raise AssertionError("a txn that only reads has a write in it")
         elif kind == "request_put":
-            done = put(state, op.request_put)
+            put_response = put(state, op.request_put)
             if op.request_put.ignore_value:
-                # The batch of this txn contains the old value again, which takes as much memory as an answer.
+                # The write batch holds a copy of the old value, which takes as much memory as a response.
                 budget.charge(len(state.get(LATEST + op.request_put.key) or b""))
-            if done is not None:
-                budget.charge(done.ByteSize() + ITEM_BYTES)
-                answer.response_put.CopyFrom(done)
+            if put_response is not None:
+                budget.charge(put_response.ByteSize() + ITEM_BYTES)
+                op_response.response_put.CopyFrom(put_response)
             else:
-                answer.response_put.header.revision = state.revision
+                op_response.response_put.header.revision = state.revision
             if state.sub % PUTS_AT_ONCE == 0:
                 yield
         elif kind == "request_delete_range":
-            yield from delete_range(state, op.request_delete_range, answer.response_delete_range, budget)
+            yield from delete_range(state, op.request_delete_range, op_response.response_delete_range, budget)
         else:
-            # Validation refuses such an op, so another release has proposed it. All members refuse it alike.
+            # Validation rejects such an op, so another release proposed it. All members reject it
+            # identically.
             raise KEY_NOT_FOUND.error()

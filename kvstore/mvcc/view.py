@@ -12,13 +12,13 @@ and drop it, which resurrects the key.
 Views use iterators instead. An iterator is also a point-in-time view, but does not affect compactions: it
 pins the tables and the memtable of that moment until it is closed.
 
-Where they can, both kinds ask the index (kvstore.mvcc.known_keys) which records exist, so that they do not
-step over deleted and overwritten ones.
+Where they can, both kinds look up existing records in the index (kvstore.mvcc.known_keys), so that they do
+not step over deleted and overwritten ones.
 
-Both kinds return whole records, also where LevelDB has a stub (kvstore.mvcc.stubs). Work that needs no values
+Both kinds return whole records, even where LevelDB has a stub (kvstore.mvcc.stubs). Work that needs no values
 uses `head` or `without_values`, which read no value file.
 
-Both kinds read with `verify_checksums`: without it a flipped bit in a table comes back as a value.
+Both kinds read with `verify_checksums`: without it a flipped bit in a table is returned as valid data.
 """
 
 from __future__ import annotations
@@ -65,12 +65,12 @@ SOUGHT_MIN = 16
 SOUGHT_MAX = 1024
 """How many records a scan takes from the index at a time, and reads one by one."""
 SLOW_STEP_S = 100e-6
-"""A step of an iterator that takes this long has skipped hundreds of deleted or overwritten records."""
+"""An iterator step that takes this long has skipped hundreds of deleted or overwritten records."""
 READ_AHEAD_MAX = 64
-"""Once a scan has passed the records that were `needed`, its lists grow from small ones to this length."""
+"""Once a scan has passed the `needed` records, its lists start small and grow to this length."""
 
 Expand: TypeAlias = Callable[[bytes, bytes], bytes]
-"""Turns a record that may be a stub into what a view returns."""
+"""Converts a record that may be a stub to the form that a view returns."""
 
 
 class View(Protocol):
@@ -91,7 +91,7 @@ class View(Protocol):
         ...
 
     def without_values(self) -> View:
-        """Return this view with records as from `head`. It is valid until this one changes or is closed."""
+        """Return a variant that reads like `head`. Valid until this view changes or is closed."""
         ...
 
     def scan(self, start: bytes, stop: bytes) -> Scan:
@@ -107,13 +107,12 @@ class View(Protocol):
         ...
 
     def may_hide(self, start: bytes, stop: bytes) -> bool:
-        """True if some of the `c` records in [start, stop) may be deleted: `items` and `keys` yield those
-        too."""
+        """True if [start, stop) may hold deleted `c` records, which `items` and `keys` still yield."""
         ...
 
     def unwritten(self, start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
         """Return the range tombstones over `c` records in [start, stop) whose key tombstones are not all
-        written, in the order of their revisions: `items`, `keys` and `last` miss these."""
+        written, in revision order. `items`, `keys` and `last` omit the unwritten key tombstones."""
         ...
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -125,7 +124,7 @@ class View(Protocol):
         ...
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last record in [start, stop)."""
+        """Return the last record in [start, stop), or None."""
         ...
 
 
@@ -137,7 +136,7 @@ class KnownKeys(Protocol):
     has_overflowed: bool
     size_bytes: int
     changes: int
-    """Rises whenever a record is added or removed."""
+    """Incremented whenever a record is added or removed."""
 
     def head(self, record: bytes) -> bytes | None:
         """Return the first 32 bytes of a record's value; None if there is no such record."""
@@ -158,12 +157,12 @@ class KnownKeys(Protocol):
         ...
 
     def record_write(self, record: bytes, stored: bytes | None) -> bool:
-        """Record a change. `stored`: None if the record is deleted. Return False if that certainly changes
-        nothing."""
+        """Record a change. `stored`: None if the record is deleted. Return False if the write is known to be
+        a no-op."""
         ...
 
     def learn(self, record: bytes, stored: bytes) -> None:
-        """Add a record that LevelDB has."""
+        """Add a record loaded from LevelDB."""
         ...
 
     def learn_stub(self, record: bytes, stub: bytes) -> None:
@@ -220,7 +219,7 @@ class SnapshotView:
         """Whether all history compacted at `compact_revision` has been physically removed."""
 
     def ignore_index(self) -> None:
-        """From now on, read only LevelDB."""
+        """Bypass the index from now on, and read only LevelDB."""
         self._known_keys = None
 
     def _index(self, record: bytes) -> KnownKeys | None:
@@ -248,7 +247,7 @@ class SnapshotView:
         return view
 
     def expand(self, record: bytes, value: bytes) -> bytes:
-        """Return a record from `keeping_stubs` as this view would."""
+        """Convert a record from `keeping_stubs` to the form that this view returns."""
         return self._expand(record, value)
 
     def get(self, record: bytes) -> bytes | None:
@@ -315,8 +314,7 @@ class SnapshotView:
         return chain.from_iterable(self._stored(start, stop, _keep_stub, needed=1))
 
     def _stored(self, start: bytes, stop: bytes, expand: Expand, needed: int) -> Scan:
-        """Scan LevelDB. Where the index has the records, seek a few, then step for as long as that is cheap,
-        then seek more."""
+        """Scan LevelDB. In indexed ranges, seek a few records, step while that is cheap, and repeat."""
         is_indexed, last = _is_indexed(start, stop), stop
         passed = 0
         seeks = seeks_left = SOUGHT_MIN
@@ -338,9 +336,9 @@ class SnapshotView:
                 if is_slow:
                     seeks = seeks_left = min(2 * seeks, SOUGHT_MAX)
             if not records:
-                # plyvel 1.5.1 asks LevelDB for an error only after another record. Damage in the very last
-                # block looks like an early end, and a copy or a hash of the state would be incomplete without
-                # notice. This seek repeats the last step, and raises it.
+                # plyvel 1.5.1 checks LevelDB's status only after reading another record. Corruption in the
+                # very last block looks like an early end, which would silently truncate a copy or hash of the
+                # state. This seek repeats the last step and raises the error.
                 self._points.seek(start)
                 return
             reached, passed = records[-1][0], passed + len(records)
@@ -353,7 +351,7 @@ class SnapshotView:
             start = reached + b"\x00"
 
     def _stepped(self, start: bytes, count_max: int) -> Iterator[Record]:
-        """Return the records from `start` on. The next call ends their use, so scans may alternate."""
+        """Iterate from `start`. Valid until the next call, which re-seeks, so scans may interleave."""
         self._scans.seek(start)
         return islice(self._scans, count_max)
 
@@ -376,8 +374,8 @@ class SnapshotView:
         return points.value()  # type: ignore[no-any-return]
 
     def everything(self, after: bytes = b"") -> Scan:
-        """Scan the records of this state that follow `after`: all that a copy of it needs to continue with
-        the same log.
+        """Scan the records of this state that follow `after`: everything a copy needs to continue with the
+        same log.
 
         Tombstones that a large delete in progress has written ahead are left out (kvstore.mvcc.deletes): the
         copy applies that whole delete from the log.
@@ -412,7 +410,7 @@ class Overlay:
 
     `pending` maps each changed record to its new value, or to None if it was deleted. Later changes of a
     record replace earlier ones, and in the end `pending` is the write batch. `rollback` undoes a txn that
-    fails half way: no other command may see a part of it.
+    fails midway, so that no other command sees its partial effects.
     """
 
     __slots__ = (
@@ -446,30 +444,28 @@ class Overlay:
         known_keys: KnownKeys | None = None,
         exact_ranges: ExactRanges | None = None,
     ) -> None:
-        """Start with no pending changes. `known_keys`: None to always read LevelDB. `exact_ranges`: where it
-        may be used while it loads."""
+        """`known_keys`: None to always read LevelDB. `exact_ranges`: where it is usable while loading."""
         self._exact_ranges = exact_ranges
         self.db = db
         self._has_values = True
         self.known_keys = known_keys
         self.range_tombstones = range_tombstones
-        """Large deletes, including pending ones: what LevelDB holds under them is deleted."""
+        """Large deletes, including pending ones. The LevelDB records that they cover count as deleted."""
         self.new_range_tombstones: list[RangeTombstone] = []
-        """The pending range tombstones."""
         self._new_range_tombstones_before = 0
         self.base_revision = revision
         """The revision before the command that is being applied, which writes at the next one."""
         self.sub = 0
-        """How many changes that command has made: the sub-revision of its next change."""
+        """Number of changes made by the current command, which is also its next sub-revision."""
         self.compact_revision = compact_revision
         """The compact revision after the commands applied so far."""
         self.pending: dict[bytes, bytes | None] = {}
         self.pending_bytes = 0
-        """Size of the values that were set: at least what `pending` holds."""
+        """Total size of the values set so far: an upper bound on the values in `pending`."""
         self.previous: dict[bytes, bytes] | None = None
-        """For watches that want them: by `r` record, the versions that some of the changes have replaced."""
+        """Previous versions for some of the changes, keyed by `r` record. None unless a watch wants them."""
         self.committed_records = self.committed_bytes = 0
-        """The length of `pending`, and `pending_bytes`, before the group under way."""
+        """`len(pending)` and `pending_bytes` before the current group."""
         self.lease_records: set[bytes] = set()
         """The pending records that `kvstore.mvcc.leases` mirrors."""
         self.has_published = False
@@ -564,7 +560,7 @@ class Overlay:
         return None
 
     def _stored(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield what LevelDB holds in [start, stop). The sweeper may remove deleted records meanwhile."""
+        """Yield LevelDB's records in [start, stop). The sweeper may remove deleted records meanwhile."""
         while (index := self._index(start, stop)) is not None:
             records = index.records(start, stop, SOUGHT_MAX)
             for record in records:
@@ -628,13 +624,13 @@ class Overlay:
         scan."""
         if len(self._order) < len(self.pending):
             self._order += islice(self.pending, len(self._order), None)  # new keys are at the end of a dict
-            self._order.sort()  # quick, since most of them are in order already
+            self._order.sort()  # fast, since the list is mostly sorted
         return self._order[bisect_left(self._order, start) : bisect_left(self._order, stop)]
 
     # -- writing ------------------------------------------------------------------------------------
 
     def set(self, record: bytes, value: bytes | None) -> None:
-        """Put `record`, or delete it where `value` is None."""
+        """Put `record`, or delete it if `value` is None."""
         if self._journal is not None:
             self._journal.append((record, record in self.pending, self.pending.get(record)))
         self.pending[record] = value
@@ -664,11 +660,11 @@ class Overlay:
         self.sub += 1
 
     def pending_in(self, start: bytes, stop: bytes) -> list[bytes]:
-        """Return the records in [start, stop) that are pending, deleted ones too."""
+        """Return the pending records in [start, stop), including deletes."""
         return self._changed(start, stop)
 
     def delete_range(self, tombstone: RangeTombstone) -> None:
-        """From now on, treat what LevelDB holds in a range as deleted."""
+        """Add a range tombstone, which hides the LevelDB records in its range."""
         self.new_range_tombstones.append(tombstone)
         self.range_tombstones = (*self.range_tombstones, tombstone)
 
@@ -724,15 +720,15 @@ def _keep_stub(record: bytes, value: bytes) -> bytes:
 def _slice(
     items: Iterable[Record], last: bytes, stop: bytes, expand: Expand, is_timed: bool = False
 ) -> tuple[list[Record], bool]:
-    """Take up to `SLICE_BYTES` of `items`, at most through the first that is not before `last`. Expand those
-    before `stop`. If it `is_timed`, a slow step ends it too. Return them, and whether one did."""
+    """Take up to `SLICE_BYTES` of `items`, stopping after the first record >= `last`, and expand those before
+    `stop`. If `is_timed`, also stop at a slow step. Return the records, and whether a step was slow."""
     records = []
     left_bytes, due_s = SLICE_BYTES, inf
     for item in items:
         record, value = item
         if value >= STUB_MIN and record < stop:
             item = record, value = record, expand(record, value)
-            due_s = inf  # reading a file is no step
+            due_s = inf  # a value file read does not count as a slow step
         records.append(item)
         left_bytes -= len(record) + len(value)
         if left_bytes <= 0 or record >= last:
@@ -762,10 +758,10 @@ def _without_deleted(
 
 
 def _backwards(iterator: Any, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the stored records in [start, stop), the last one first. `iterator`: a raw one.
+    """Yield the stored records in [start, stop) in reverse, using a raw `iterator`.
 
-    Not plyvel's `iterator(reverse=True)`: where no record lies at or after `stop`, that yields nothing at all
-    (plyvel 1.5.1).
+    plyvel 1.5.1's `iterator(reverse=True)` is unusable: it yields nothing if no record lies at or after
+    `stop`.
     """
     iterator.seek(stop)
     if iterator.valid():

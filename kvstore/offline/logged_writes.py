@@ -48,12 +48,12 @@ class MemberLog(NamedTuple):
     log: NodeLog
     member_id: int
     voters: frozenset[int]
-    """As in the last configuration of the log."""
+    """The voters in the log's last configuration."""
 
 
 def read_log(found: Inspection, name: str, *, is_restored: bool = False) -> MemberLog:
-    """Return the log that was found in a data directory. Raises OSError, and ValueError if the log cannot be
-    read as a whole. `is_restored`: the cluster began with a backup, whose users are not in the log."""
+    """Read the log of a data directory. Raises OSError, and ValueError if the log cannot be read as a whole.
+    `is_restored`: the cluster was restored from a backup, whose users are not in the log."""
     commit_index = found.hard_state.commit_index if found.hard_state is not None else 0
     entries = list(_entries(logged_commands(found), is_restored))
     memberships = found.memberships()
@@ -63,7 +63,7 @@ def read_log(found: Inspection, name: str, *, is_restored: bool = False) -> Memb
 
 
 def _entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEntry]:
-    """If the log has all changes of users and roles, replay them to tell which commands were skipped."""
+    """Yield the log's entries. If it has every auth change, replay those to find the skipped commands."""
     auth = None
     for logged in log:
         if logged.index == 1 and not is_restored:
@@ -76,7 +76,7 @@ def _entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEnt
             elif auth is None or precondition.lease_id:  # only the state knows the keys of a lease
                 entry = entry._replace(is_skipped=None)
         elif auth is not None and command and command[0] == CommandKind.AUTH:
-            with suppress(ApiError, DecodeError):  # the store has refused it too
+            with suppress(ApiError, DecodeError):  # the store rejected it too
                 auth = Auth(auth_commands.apply(auth.record, AuthCommand.FromString(command[KIND_BYTES:])))
         yield entry
 
@@ -165,5 +165,5 @@ def _ops(wires: Any) -> Iterator[Put | Delete | Range | None]:
             yield _put(wire.request_put)
         elif which == "request_delete_range":
             yield _delete(wire.request_delete_range)
-        else:  # None: a txn in a txn, or nothing
+        else:  # None for a nested txn or an empty op
             yield _range(wire.request_range) if which == "request_range" else None

@@ -60,10 +60,10 @@ from kvstore.store import Store
 from raft import Command, Inspection, ReplayedLog, StorageError, Verdict, replay_log
 
 LOADED_BYTES: Final = 1024 * 1024
-"""The size of a batch of the new state."""
+"""Size of each write batch for the new state."""
 
 SEARCHED_BYTES: Final = 64
-"""The end of a corrupt block is searched among records of up to this many more bytes than the last one."""
+"""The search for the end of a corrupt block considers keys up to this much longer than the last one read."""
 
 _NO_METADATA: Final = (
     "the corruption is in what describes the state: its list of tables, its position in the log, its leases "
@@ -74,11 +74,11 @@ _NO_METADATA: Final = (
 class LostKey(NamedTuple):
     key: bytes
     revision: int
-    """When its value was written."""
+    """The revision at which the lost value was written."""
 
 
 class LostRange(NamedTuple):
-    """A range [start, end) of which it is unknown which keys existed."""
+    """A range [start, end) whose keys are unknown."""
 
     start: bytes
     end: bytes
@@ -87,7 +87,7 @@ class LostRange(NamedTuple):
 
 @dataclass
 class Losses:
-    """What a salvage has left out, besides the history."""
+    """Data omitted by a salvage, apart from the history."""
 
     keys: list[LostKey] = field(default_factory=list)
     ranges: list[LostRange] = field(default_factory=list)
@@ -99,13 +99,13 @@ class _DamagedStore(Store):
     """A temporary copy of a damaged state."""
 
     def apply(self, commands: Sequence[Command], applied_index: int) -> Sequence[Result | None]:
-        """Write each command on its own, so that one which meets damage takes no earlier ones with it."""
+        """Write each command separately, so that hitting corruption does not lose the earlier commands."""
         for command in commands:
             super().apply([command], command.index)
         return super().apply([], applied_index)
 
     def flush(self) -> int:
-        """Do nothing: a new table could make LevelDB merge a corrupt one, and then refuse all writes."""
+        """Do nothing: a new table could make LevelDB compact a corrupt table, and then refuse all writes."""
         return self.applied_index
 
     @property
@@ -137,7 +137,7 @@ def salvage(
 
 
 def _check_not_restored(found: Inspection, work: str) -> None:
-    """Raise StorageError if a state came from a backup. Its log would pass for a complete one."""
+    """Raise StorageError if a state came from a backup. Its log would wrongly appear complete."""
     for number, slot in enumerate(filter(None, _sources(found, has_log=False))):
         path = os.path.join(work, f"probe-{number}")
         with suppress(StateError, OSError), closing(_open_copy(slot, path, None)) as store:
@@ -147,10 +147,10 @@ def _check_not_restored(found: Inspection, work: str) -> None:
 
 
 def _sources(found: Inspection, *, has_log: bool) -> Iterator[str | None]:
-    """Yield the slots to start from, the best first. None is the empty state, for a log that is complete."""
+    """Yield candidate slots, best first. None stands for the empty state, which needs a complete log."""
     assert found.directory is not None, "the data directory is not initialized"
     path = found.directory.state_path
-    if has_log and found.verdict is not Verdict.RECOVERING:  # else a state may have more than the log
+    if has_log and found.verdict is not Verdict.RECOVERING:  # otherwise a state may be ahead of the log
         yield None
     active = None
     with suppress(StateError):
@@ -206,7 +206,8 @@ def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -
 def _records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[list[Record]]:
     """Yield the records of the new state, those of one key together."""
     for item in _readable(db, META, META_END):
-        if isinstance(item, _Hidden):  # without its users, say, a backup would be open to everybody
+        # if the users were lost, for example, the backup would have no access control
+        if isinstance(item, _Hidden):
             raise StorageError(_NO_METADATA)
         if item[0] in (META_AUTH, META_LEASE_CLOCK) or item[0].startswith(META_LEASE):
             yield [item]
@@ -234,7 +235,7 @@ def _current(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[by
 
 
 class _Hidden(NamedTuple):
-    """The records in [start, stop) cannot be read."""
+    """An unreadable record range [start, stop)."""
 
     start: bytes
     stop: bytes
@@ -264,7 +265,7 @@ def _from_history(
 
 
 def _readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _Hidden]:
-    """Yield what LevelDB holds in [start, stop), and the ranges that corrupt blocks hide."""
+    """Yield LevelDB's records in [start, stop), and the ranges that corrupt blocks hide."""
     while start < stop:
         try:
             with db.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
@@ -283,7 +284,8 @@ def _readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _Hidde
 def _next_readable(db: Engine, start: bytes, stop: bytes) -> bytes:
     """Return a bound above `start` at which a scan can resume, or `stop`.
 
-    A seek fails if it lands in a corrupt block. So this is an exponential search, with records as numbers.
+    A seek fails if it lands in a corrupt block. This runs an exponential search, treating record keys as
+    integers.
     """
     width = len(start) + SEARCHED_BYTES
     low, end = (int.from_bytes(bound.ljust(width, b"\x00")) for bound in (start, stop))

@@ -1,6 +1,6 @@
 """Reads the state of a stopped member from its data directory.
 
-The state in that directory is that of the last flush, and must not be modified. So the log is replayed onto a
+The state in that directory reflects the last flush, and must not be modified. So the log is replayed onto a
 copy of it, and the copy is read or saved.
 """
 
@@ -37,11 +37,11 @@ class StoppedMember:
         link: Callable[[str, str], None] = os.link,
         salvages: bool = False,
     ) -> None:
-        """Copy the state, and replay the log onto the copy. `found`: its data directory, in which no member
-        runs. `base`: the backup that its cluster was restored from. `work`: an empty scratch directory.
-        `has_log`: False to ignore a damaged log, and use only the state as of the last flush.
-        `is_only_committed`: leave out what the member did not know to be committed. `link`: see
-        `copy_active`. `salvages`: keep only what is intact, without the history (kvstore.offline.salvage).
+        """Copy the state, and replay the log onto the copy. `found`: the stopped member's data directory.
+        `base`: the backup that its cluster was restored from. `work`: an empty scratch directory. `has_log`:
+        False to ignore a damaged log, and use only the state as of the last flush. `is_only_committed`: skip
+        entries that the member did not know to be committed. `link`: see `copy_active`. `salvages`: keep only
+        what is intact, without the history (kvstore.offline.salvage).
 
         Raises StateError, StorageError, OSError.
         """

@@ -76,18 +76,18 @@ CHUNK_BYTES_MAX: Final = 128 * 1024 * 1024
 request (60 MiB), because the index escapes each zero byte of a key. A chunk of several records is about
 `CHUNK_BYTES`."""
 CHUNK_BYTES = 4 * SLICE_BYTES
-"""The size at which a chunk ends, with `RECORD_COST_BYTES` for each record. Smaller ones cost more CPU
+"""The size at which a chunk ends, with `RECORD_COST_BYTES` for each record. Smaller chunks cost more CPU
 time, and larger ones block the event loop for longer."""
 
 
 class SnapshotHeader(NamedTuple):
-    """The metadata of a backup. Its origin is informational: no decision depends on it."""
+    """Backup metadata. The origin fields are informational only."""
 
     state_format: int
-    """`kvstore.mvcc.keys.FORMAT` of the records, or one of the FORMAT_WITH_* there."""
+    """The records' format: `FORMAT` or a `FORMAT_WITH_*` constant of kvstore.mvcc.keys."""
     cluster_id: int
     member_id: int
-    """The member that wrote it."""
+    """The member that wrote the backup."""
     raft_index: int
     raft_term: int
     """Index and term of the last command in the state, in the log of that cluster."""
@@ -98,7 +98,6 @@ class SnapshotHeader(NamedTuple):
 
     @property
     def version(self) -> int:
-        """The version of the file's format."""
         return VERSION if self.state_format >= FORMAT_WITH_VALUE_FILES else OLD_VERSION
 
     @property
@@ -128,7 +127,7 @@ class SnapshotDamaged(SnapshotUnusable):
 
 
 class SnapshotVersionUnknown(SnapshotUnusable):
-    """A newer release wrote the backup. It is not necessarily damaged."""
+    """The backup was written by a newer release. It is not necessarily corrupt."""
 
 
 class SnapshotSummary(NamedTuple):
@@ -138,11 +137,11 @@ class SnapshotSummary(NamedTuple):
     records: int
     size_bytes: int
     digest: bytes
-    """SHA-256, as in the trailer: it identifies the backup."""
+    """The trailer's SHA-256, which identifies the backup."""
     is_from_etcd: bool = False
-    """The file is a snapshot of etcd, which names no cluster, member or time: the header has 0 for them."""
+    """Whether the file is an etcd snapshot. Those record no cluster, member or time, so these are 0."""
     warnings: tuple[str, ...] = ()
-    """What the operator should know about its conversion."""
+    """Conversion warnings for the operator."""
     ack_policy: str | None = None
     """The cluster's ack policy, as flags of `quorumlog ack set`. Empty: it had none. None: not recorded."""
 
@@ -154,9 +153,9 @@ def snapshot_pieces(
 ) -> Generator[bytes, None, None]:
     """Yield a backup in pieces, up to the SHA-256 of its trailer.
 
-    An empty list in `scan` gives an empty piece. Where its lists end does not affect the chunks.
+    An empty list in `scan` gives an empty piece. Chunk boundaries do not depend on list boundaries.
 
-    `pack` yields the payload for a batch of records, and may yield empty ones first to pause. The default
+    `pack` yields the payload for a batch of records, and may yield empty payloads first to pause. The default
     does not read the values of stubs.
     """
     piece = _HEADER.pack(MAGIC, header.version, *header)
@@ -170,7 +169,7 @@ def snapshot_pieces(
 
 
 def snapshot_end(digest: hashlib._Hash, size_bytes: int, *, has_footer: bool = False) -> bytes:
-    """Return what follows `snapshot_pieces`, given their SHA-256 and their size.
+    """Return the bytes that follow `snapshot_pieces`, given their SHA-256 and their size.
 
     `has_footer`: `etcdctl snapshot save` discards a file whose size is not 32 more than a multiple of 512.
     """
@@ -210,7 +209,7 @@ def _chunk(payload: bytes) -> bytes:
 
 
 def _chunk_crc(payload: bytes) -> int:
-    # It covers the length, so a length with a changed bit is noticed.
+    # The CRC also covers the length field, so that a bit flip there is detected.
     return crc32(payload, crc32(_CRC.pack(len(payload))))
 
 
@@ -257,13 +256,13 @@ class SnapshotReader:
 
     @property
     def summary(self) -> SnapshotSummary:
-        """What was read and verified. Available once `chunks` has ended."""
+        """Summary of the verified backup. Available once `chunks` is exhausted."""
         assert self._summary is not None, "the snapshot was not read to its end"
         return self._summary
 
     def grow(self, size_bytes: int) -> bool:
-        """Note the size of a file that is still being written. Return whether its next chunk is complete, or
-        so long that it will be refused. Raises OSError."""
+        """Update the size of a file that is still being written. Return whether its next chunk is complete,
+        or too long to be accepted. Raises OSError."""
         self._size_bytes = size_bytes
         if (left_bytes := size_bytes - self._offset - _CHUNK.size) < 0:
             return False
@@ -329,9 +328,9 @@ class SnapshotReader:
     def _read_trailer(self, begin: int, count: int) -> bytes:
         """Verify the rest of the file, and return the SHA-256 in its trailer."""
         (declared,) = _COUNT.unpack(self._read(_COUNT.size, "the trailer"))
-        found = self._digest.digest()
+        computed = self._digest.digest()
         digest = self._read(DIGEST_BYTES, "the trailer")
-        if digest != found:
+        if digest != computed:
             raise SnapshotDamaged(begin, "the SHA-256 of the file is wrong")
         if declared != count:
             raise SnapshotDamaged(begin, f"it has {count} records, but its trailer says {declared}")
@@ -345,8 +344,8 @@ class SnapshotReader:
         self._begin = self._offset
         padding = _padding(self._offset)
         is_padded = self._read(len(padding), "the footer") == padding
-        found = self._digest.digest()
-        if self._read(DIGEST_BYTES, "the footer") != found or not is_padded:
+        computed = self._digest.digest()
+        if self._read(DIGEST_BYTES, "the footer") != computed or not is_padded:
             raise SnapshotDamaged(self._begin, "what follows the trailer is not a valid footer")
 
     def _read(self, count: int, what: str) -> bytes:
@@ -364,20 +363,20 @@ class SnapshotVerifier:
     SnapshotUnusable and OSError."""
 
     def __init__(self, file: BinaryIO) -> None:
-        """Verify `file`, which is the backup, opened separately from its writer."""
+        """`file` is the backup, opened separately from its writer."""
         self._file = file
         self._reader: SnapshotReader | None = None
         self._chunks: Iterator[object] = iter(())
 
     def advance(self, size_bytes: int) -> None:
-        """Verify the chunks that are complete, now that the file has this size."""
+        """Verify all complete chunks within the first `size_bytes`."""
         if size_bytes >= _HEADER.size + _CRC.size:
             reader = self._opened(size_bytes)
             while reader.grow(size_bytes):
                 next(self._chunks)
 
     def finish(self, size_bytes: int) -> SnapshotSummary:
-        """Verify the rest of the file, which has this size in the end."""
+        """Verify the rest of the file, given its final size."""
         reader = self._opened(size_bytes)
         reader.grow(size_bytes)
         for _ in self._chunks:

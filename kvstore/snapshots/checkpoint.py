@@ -4,7 +4,7 @@ A *checkpoint* is the files of a state with their sizes at one moment: the table
 manifest and its WAL. All of them are immutable, or only appended to. The sender copies nothing. A view keeps
 the tables and value files from being deleted, and a descriptor keeps each WAL readable.
 
-A start never trusts the WAL (kvstore.storage.leveldb). Here it is exact, since no power cut lies between its
+Startup never trusts the WAL (kvstore.storage.leveldb). Here it is exact, since no power cut lies between its
 writing and its reading.
 
     chunk     MARKER (1 byte), the bytes of all files that are still to come, with those of this chunk (8),
@@ -35,11 +35,11 @@ from kvstore.storage.value_files import WRITEBACK_BYTES
 from raft import SNAPSHOT_CHUNK_BYTES, SnapshotChunk, sync_file
 
 MARKER: Final = b"\x40"
-"""A chunk of records begins with their format. No format has this number."""
+"""First byte of a checkpoint chunk. Record chunks begin with their format, which is never this value."""
 CHUNK_HEADER: Final = Struct(">cQB")
 
 _POSITION: Final = Struct(">IQ")
-"""The number of a file in the checkpoint, and an offset in it."""
+"""A file's index in the checkpoint, and an offset in that file."""
 
 _NAME: Final = re.compile(rb"MANIFEST-[0-9]{6,19}|[0-9]{6,19}\.(ldb|log|values)")
 
@@ -48,7 +48,7 @@ class _File(NamedTuple):
     name: str
     size_bytes: int
     opened: FileIO | None = None
-    """For a file that the view does not pin."""
+    """Open descriptor, for files that the view does not pin."""
 
 
 class CheckpointSource:
@@ -66,7 +66,7 @@ class CheckpointSource:
                 logs = _open_logs(self._slot, pins)
                 pins.callback(open_view().close)
                 if leveldb.table_sizes(engine) != tables:
-                    continue  # LevelDB's thread has finished a flush or a merge: the view may pin others
+                    continue  # a flush or compaction finished meanwhile, so the view may pin other tables
                 self._files = [
                     *(_File(os.path.basename(log.name), os.fstat(log.fileno()).st_size, log) for log in logs),
                     *(_File(leveldb.table_name(number), size) for number, size in tables.items()),
@@ -82,7 +82,7 @@ class CheckpointSource:
         first, offset = _POSITION.unpack(after) if after else (0, 0)
         left_bytes = sum(file.size_bytes for file in self._files[first:]) - offset
         for number, file in islice(enumerate(self._files), first, None):
-            while True:  # an empty file takes a chunk too
+            while True:  # an empty file still needs a chunk
                 data = self._read(file, offset)
                 header = CHUNK_HEADER.pack(MARKER, left_bytes, len(file.name)) + file.name.encode()
                 left_bytes -= len(data)
@@ -112,7 +112,7 @@ def _open_logs(slot: str, pins: ExitStack) -> list[FileIO]:
             try:
                 logs.append(pins.enter_context(FileIO(os.path.join(slot, name))))
             except FileNotFoundError:
-                continue  # a flush has just ended
+                continue  # deleted by a flush that just finished
     if not logs:
         raise FileNotFoundError(f"{slot} has no manifest")
     return logs
@@ -123,11 +123,11 @@ class CheckpointBuilder:
 
     The files are written as they arrive. LevelDB then opens them, which verifies the manifest and the WAL,
     and moves the writes of the WAL to a table. Finally every block and every value is read with its checksum,
-    so that the sender's damage is never copied.
+    so that the sender's corruption is never copied.
     """
 
     def __init__(self, slot: str, spare_bytes: Callable[[], float]) -> None:
-        """Build in the empty `slot`. `spare_bytes` returns how much may be written to the disk."""
+        """Build in the empty `slot`. `spare_bytes` returns the usable disk space."""
         self._slot = slot
         self._spare_bytes = spare_bytes
         self._left_bytes: int | None = None
@@ -142,7 +142,7 @@ class CheckpointBuilder:
         if marker != MARKER or not _NAME.fullmatch(name):
             raise ValueError("a chunk that is no part of a state's file")
         if self._left_bytes is None and left_bytes > self._spare_bytes():
-            # Records may fit all the same, since they include no garbage.
+            # A record transfer may still fit, since it excludes garbage.
             raise StateFailed(self._slot, f"the disk has no space for files of {left_bytes} bytes")
         if self._left_bytes not in (None, left_bytes):
             raise ValueError("a chunk that does not follow the one before")
@@ -150,7 +150,7 @@ class CheckpointBuilder:
         self._append(os.path.join(self._slot, name.decode()), content)
 
     def _append(self, path: str, content: memoryview) -> None:
-        """Write to a file. Small syncs keep the kernel from writing everything at once, ahead of the log."""
+        """Append to a file. Frequent small syncs prevent a large writeback from delaying the Raft log."""
         if self._file is None or self._file.name != path:
             self._end_file()
             self._file = FileIO(path, "x", opener=lambda path, flags: os.open(path, flags, 0o600))
@@ -192,7 +192,7 @@ class CheckpointBuilder:
 
 
 def _select_version(slot: str) -> None:
-    """Make the manifest end with the version whose files have arrived. Raises ValueError if it has none.
+    """Truncate the manifest to the version that matches the received files. Raises ValueError if none does.
 
     LevelDB writes an edit before it uses the new version, so the sender's manifest may have been ahead of the
     tables that it has pinned.

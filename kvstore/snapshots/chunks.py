@@ -25,8 +25,8 @@ from kvstore.snapshots.records import LENGTHS, pack_records, unpack_records
 from raft import SNAPSHOT_CHUNK_BYTES_MAX
 
 KEY_IN_POSITION_BYTES_MAX: Final = 64 * 1024
-"""For a longer key the position holds a prefix and a digest: a key may be as large as a request, and every
-chunk has a position."""
+"""Positions of longer keys hold only a prefix and a digest, since a key may be as large as a request and
+every chunk carries a position."""
 
 WHOLE_BYTES_MAX: Final = 64 * 1024 * 1024
 """A record whose key and value together exceed this is sent in parts."""
@@ -60,7 +60,7 @@ def start_of(position: bytes) -> tuple[bytes, bytes]:
 
 
 def is_after(key: bytes, digest: bytes) -> bool:
-    """Return whether `key` is the one with this digest."""
+    """Return whether `key` is a long key with this digest."""
     return len(key) > KEY_IN_POSITION_BYTES_MAX and sha256(key).digest() == digest
 
 
@@ -105,9 +105,9 @@ class ChunkDecoder:
         """The format of the records; 0 before the first chunk."""
 
     def unpack(self, data: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-        """Return the position before a chunk, and its records; no records after a part that is not the last.
+        """Return the position before a chunk, and its records, which are empty for a non-final part.
 
-        Raises ValueError for anything that is not a chunk.
+        Raises ValueError for invalid data.
         """
         size = len(data)
         if not _HEAD.size < size <= SNAPSHOT_CHUNK_BYTES_MAX:

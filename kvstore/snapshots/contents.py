@@ -33,7 +33,7 @@ from kvstore.mvcc.scans import Record, Scan, filtered, in_slices
 from kvstore.mvcc.view import SnapshotView
 
 JOB_BYTES: Final = 1024 * 1024
-"""How much the hashing thread gets at a time. Handing over a job costs the event loop time."""
+"""Bytes per job for the hashing thread. Each hand-off costs event loop time."""
 
 
 def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None) -> Scan:
@@ -66,7 +66,7 @@ def _metadata(view: SnapshotView) -> Iterator[Record | None]:
             if deleted.lease_id and record.startswith(names):
                 is_left_out = not has_lease(view, record[len(names) :], deleted.lease_id)
         if record == META_LEASE_CLOCK:
-            # It is meaningless without leases, and a backup of format 2 must not have it.
+            # The lease clock is meaningless without leases, and a format 2 backup must not contain it.
             is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
         yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
 
@@ -83,7 +83,6 @@ class BackgroundHash:
         self._job: asyncio.Future[None] | None = None
         self._submitted_bytes = 0
         self.size_bytes = 0
-        """The size of the stream so far."""
 
     async def update(self, piece: bytes) -> None:
         """Add a piece. This waits only if the thread has fallen behind."""

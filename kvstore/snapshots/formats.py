@@ -1,4 +1,4 @@
-"""Opens a file that is either one of our backups or a snapshot of etcd."""
+"""Opens a file that is either a quorumlog backup or an etcd snapshot."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Reader: TypeAlias = SnapshotReader | EtcdReader
 
 
 def is_from_etcd(file: BinaryIO) -> bool:
-    """Return whether `file` begins as a database of etcd does, and rewind it. Raises OSError."""
+    """Return whether `file` has the signature of an etcd database, and rewind it. Raises OSError."""
     file.seek(0)
     start = file.read(bolt.SIGNATURE_BYTES)
     file.seek(0)
@@ -31,7 +31,7 @@ def open_reader(
 ) -> Iterator[Reader]:
     """Yield a reader for the format of `file`. Raises SnapshotUnusable, OSError.
 
-    `skip_hash_check`: accept a database of etcd that has no hash.
+    `skip_hash_check`: accept an etcd database without a hash.
     """
     if not is_from_etcd(file):
         reader = SnapshotReader(file, size_bytes)

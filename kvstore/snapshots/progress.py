@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 OnProgress: TypeAlias = Callable[[str, float], None]
-"""Gets the name of the current stage, and the fraction of it that is done. It is called very often."""
+"""Called very often, with the name of the current stage and its completed fraction."""
 
 
 def no_progress(stage: str, fraction: float) -> None:
-    """Ignore the progress. This is the default `OnProgress`."""
+    """The default `OnProgress`, which does nothing."""

@@ -74,14 +74,13 @@ class RecordChecks:
         self._position: tuple[int, int, int, int] | None = None
         self._swept = b""
         self._written_through = b""
-        """The revision, packed, after which tombstones of a deferred delete are missing; empty if none
-        are."""
+        """Packed revision after which a deferred delete's tombstones are missing; empty if none are."""
         self._has_format = False
         self._index_prefix = b""
         self._is_put = False
         """Whether the last version of the current key is a put."""
         self._unmatched = 0
-        """The sum of the hashes of keys with a `c` record, minus that of keys whose history ends with a
+        """Sum of the hashes of keys with a `c` record, minus the hashes of keys whose history ends with a
         put."""
 
     def check(self, records: Sequence[tuple[bytes, bytes]]) -> None:
@@ -223,7 +222,7 @@ def _checked_range_tombstone(key: bytes, value: bytes) -> RangeTombstone:
     if len(key) == len(META_RANGE_TOMBSTONE) + REVISION_BYTES:
         with suppress(struct_error):
             tombstone = unpack_range_tombstone(key, value)
-            # Format 1 has some that cover nothing any more.
+            # Format 1 may contain empty range tombstones.
             if LATEST < tombstone.start <= tombstone.stop <= LATEST_END and tombstone.meta() == (key, value):
                 if not tombstone.is_unwritten or tombstone.start <= tombstone.unwritten_from < tombstone.stop:
                     if not (tombstone.is_deferred and tombstone.sub):

@@ -1,8 +1,8 @@
 """Restores a backup as the initial state of a new cluster.
 
 The new cluster's log is empty, and its first entry will have index 1, so the state is at index 0, term 0. Its
-revision is that of the backup, or larger. What belongs to the old cluster is left out: its log position, and
-its members' published attributes. It has the storage format of the backup (ADR 0040).
+revision is at least the backup's. Data specific to the old cluster is omitted: its log position and its
+members' published attributes. It has the storage format of the backup (ADR 0040).
 
 Nothing in the new log shows that it builds on a restored state. So the origin of the state, its `Base`, is
 written into the state, and `store.open_or_rebuild` requires it.
@@ -42,19 +42,18 @@ REVISION_MAX: Final = 2**62
 
 TABLE_BYTES: Final = 2 * 1024 * 1024
 OPEN_FILES_MAX: Final = 74
-"""Together these bound the memory of a restore. Most records arrive in order, so few of the tables are
-rewritten. The first is the size of LevelDB's other tables, and the second its minimum."""
+"""Together these bound the memory of a restore. Most records arrive in order, so few tables are rewritten.
+`TABLE_BYTES` matches LevelDB's other tables, and `OPEN_FILES_MAX` is LevelDB's minimum."""
 
 _BASE: Final = Struct(">32sQ")
 
 
 class Base(NamedTuple):
-    """What the members of a restored cluster must have in common before the first entry of their log."""
+    """Identifies the restored state that all members must share before the first log entry."""
 
     digest: bytes
-    """SHA-256 of the snapshot, or a hash of that: see `of`."""
+    """The snapshot's SHA-256, or a hash derived from it: see `of`."""
     bump_revision: int
-    """How much the revision was raised."""
 
     @classmethod
     def of(cls, digest: bytes, bump_revision: int, *, mark_compacted: bool) -> Base:
@@ -91,7 +90,7 @@ def restore_state(
 
     `mark_compacted`: compact the history at the new revision. The member sweeps it when it starts.
     `renews_leases`: give each lease its full TTL, since the backup may lack its last renewals.
-    `skip_hash_check`: accept a database of etcd that has no hash.
+    `skip_hash_check`: accept an etcd database without a hash.
 
     Raises SnapshotUnusable, StateError, OSError, and ValueError for a revision that would be too large. After
     an error, the contents of `path` must be discarded.
@@ -128,7 +127,7 @@ def _write_state(
     try:
         for records in reader.chunks():
             on_progress("restoring", reader.fraction_read)
-            if any(starmap(is_stub, records)):  # it would be taken for a pointer into a value file
+            if any(starmap(is_stub, records)):  # it would be mistaken for a value file pointer
                 raise SnapshotUnusable("it holds an invalid version of a key")
             leveldb.bulk_load(db, records, state_format)
         batch = db.write_batch()

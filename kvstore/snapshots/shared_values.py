@@ -1,9 +1,9 @@
 """How snapshots and backups of storage format 5 carry each large value once.
 
 A live key has its value in two records: its latest version (`c`), and the event of its last put (`r`). For a
-large value the sender leaves out the first, and marks the second as EVENT_LATEST. The receiver makes both
-from that event. So neither side must remember anything, a transfer can resume anywhere, and values are read
-in the order in which they were written.
+large value the sender omits the `c` record, and marks the event as EVENT_LATEST. The receiver rebuilds both
+from that event. So neither side keeps any state, a transfer can resume anywhere, and values are read in the
+order in which they were written.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from kvstore.mvcc.view import SnapshotView
 
 SHARED_BYTES_MIN: Final = LARGE_BYTES_MIN
-"""A value that is smaller with its header is sent twice, since the receiver would have to write it to LevelDB
-out of order. Receivers do not depend on this number."""
+"""Smaller values (header included) are sent twice, since the receiver would have to write it to LevelDB out
+of order. Receivers do not depend on this number."""
 
 EVENT_LATEST: Final = b"\x02"
-"""The flags of an event that is the latest version of its key. No state has it."""
+"""Event flags that mark the latest version of a key. Used only in transfer, never in a state."""
 
 _STUB_LATEST: Final = make_stub(EVENT_LATEST, b"")
 """The same flags in a stub."""
@@ -71,8 +71,8 @@ class _Superseded:
 def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) -> Scan:
     """Yield the records of a `scan` of `view` as they are sent. Stubs remain stubs.
 
-    If the scan `is_complete`, raises ApiError at its end unless the marked events stand for exactly the
-    versions that were left out. So a damaged state never yields a copy that silently lacks a key.
+    If the scan `is_complete`, raises ApiError at its end unless the marked events correspond exactly to the
+    omitted versions. So a corrupt state never yields a copy that silently lacks a key.
     """
 
     def is_last_event(name: bytes, event: bytes) -> bool:
@@ -100,7 +100,7 @@ def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) ->
             sent.append(record)
         yield from filtered(records, sent)
     if unmatched and is_complete:
-        from kvstore.errors import ApiError, Code  # imported late: readers of backups need none of Raft
+        from kvstore.errors import ApiError, Code  # lazy import: backup readers need not load Raft
 
         raise ApiError(
             Code.DATA_LOSS,
@@ -125,7 +125,7 @@ def _large_head(view: SnapshotView, name: bytes, value: bytes) -> Record | None:
 
 def unshare_values(records: list[Record]) -> list[Record]:
     """Turn the marked events among `records`, which are in order, into ordinary ones. Return the `c` records
-    that they stand for. Raises ValueError."""
+    that they represent. Raises ValueError."""
     latest: list[Record] = []
     if not records or records[-1][0] < EVENT:
         return latest

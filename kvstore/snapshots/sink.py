@@ -47,7 +47,7 @@ _COUNTED_AT_ONCE: Final = 4096
 logger = logging.getLogger(__name__)
 
 COMPARED_MAX: Final = 64
-"""How many of the current state's latest events are looked up in the received state."""
+"""Number of the current state's latest events to look up in the received state."""
 
 
 class RecordBuilder:
@@ -55,7 +55,7 @@ class RecordBuilder:
 
     Records arrive in key order, except for the latest versions of large values (shared_values.py), of which
     LevelDB gets only pointers. So its tables need little compaction, and a small memtable is enough. At the
-    end the state is flushed, closed, and reopened as at a start, and its records are counted.
+    end the state is flushed, closed, and reopened as at startup, and its records are counted.
     """
 
     def __init__(self, slot: str) -> None:
@@ -92,16 +92,16 @@ class RecordBuilder:
         return database
 
     def _count(self, should_stop: Callable[[], bool]) -> None:
-        found = 0
+        count = 0
         # plyvel may mistake corruption in the last block for the end. The count detects that too.
         with self._engine.iterator(include_value=False, verify_checksums=True, fill_cache=False) as records:
             for _ in records:
-                found += 1
-                if found % _COUNTED_AT_ONCE == 0 and should_stop():
+                count += 1
+                if count % _COUNTED_AT_ONCE == 0 and should_stop():
                     raise StateWorkStopped(self._slot)
-        if found != self._checks.count:
+        if count != self._checks.count:
             raise StateFailed(
-                self._slot, f"{self._checks.count} records were written, but {found} were read back"
+                self._slot, f"{self._checks.count} records were written, but {count} were read back"
             )
 
     def close(self) -> None:
@@ -121,7 +121,7 @@ class NewestPuts(NamedTuple):
     applied_index: int = 0
     """A state with a lower index is older and may lack them."""
     events: Sequence[tuple[bytes, bytes]] = ()
-    """Their `r` records."""
+    """The puts' `r` records."""
 
 
 def newest_puts(level_db: Any) -> NewestPuts:
@@ -129,7 +129,7 @@ def newest_puts(level_db: Any) -> NewestPuts:
     (kvstore.mvcc.deletes). May be called from any thread."""
     with level_db.iterator(start=EVENT, stop=EVENT_END, reverse=True, verify_checksums=True) as events:
         puts = [(record, event) for record, event in islice(events, COMPARED_MAX) if event[0] == EVENT_PUT]
-    # Read afterwards, since commands may be applied meanwhile.
+    # Read the position last, since commands may be applied concurrently.
     position = level_db.get(META_POSITION, verify_checksums=True)
     return NewestPuts(POSITION.unpack(position)[0], puts) if position is not None else NewestPuts()
 
@@ -165,7 +165,7 @@ class StateSink:
         self._is_cancelled = threading.Event()
         self._stage = _Stage.WRITING
         self._is_broken = False
-        """A step has failed, or is running."""
+        """Set while a step runs, and left set if it fails."""
         self._builder: CheckpointBuilder | RecordBuilder | None = None
         self._database: Database | None = None
         self.slot = slots.make_slot(path)
@@ -202,9 +202,9 @@ class StateSink:
             return  # this member has caught up from the log, and will not switch to this state
         for record, event in self._newest.events:
             revision, _ = unpack_revision(record, len(EVENT))
-            found = database.level_db.get(record)
-            # Compacted history may lack the change, but has no other one in its place.
-            if found != event and (found is not None or revision > database.facts.compact_revision):
+            received = database.level_db.get(record)
+            # Compacted history may lack the event, but never has a different event at that revision.
+            if received != event and (received is not None or revision > database.facts.compact_revision):
                 error = HistoriesDiverged(self._path, revision)
                 self._diverged(error)
                 raise error
@@ -222,7 +222,7 @@ class StateSink:
                 slots.activate(self.slot, before_renaming)
             except OSError as error:
                 if renaming:
-                    self._stage = _Stage.COMMITTED  # possibly: so it must not be removed
+                    self._stage = _Stage.COMMITTED  # it may be committed, so it must not be removed
                     self._commit_failed(error)
                 raise
             self._stage = _Stage.COMMITTED
@@ -261,7 +261,7 @@ class StateSink:
                 logger.warning("%s could not be removed; the next transfer retries: %s", self.slot, error)
 
     def close(self) -> None:
-        """Release everything, since the store is being closed. Never raises."""
+        """Release all resources when the store closes. Never raises."""
         self.discard()
         if self._database is not None:
             self._database.close()

@@ -156,7 +156,7 @@ def gather_records(records: Sequence[Record], files: ValueFiles) -> bytes | None
     the order in which their values were written, so few reads are needed.
 
     Return None if a value cannot be read, or the compiled module is missing. The caller must then read the
-    values one by one, which identifies a damaged one.
+    values one by one, which identifies the corrupt value.
     """
     if accelerated.bulk_reader is None:
         return None

@@ -1,9 +1,9 @@
 """Slows down applying when storage cannot keep up, evenly and long before anything has to stop.
 
 *Pressure* runs from 0 to 1. It rises with the bytes that are applied while a flush is running, which are held
-in memory, and with the level-0 tables that LevelDB has yet to merge. Each written byte costs a delay that
-grows without bound as the pressure nears 1. So writers settle at the rate that storage sustains, and a merge
-of many seconds slows them down without using up the headroom.
+in memory, and with the level-0 tables that LevelDB has yet to compact. Each written byte costs a delay that
+grows without bound as the pressure nears 1. So writers settle at the rate that storage sustains, and a long
+compaction slows them down without using up the headroom.
 
 At a pressure of 1 nothing is applied until the flush ends. If it then makes no progress, the member is
 stalled (raft.runtime.log_stalls).
@@ -20,30 +20,31 @@ from kvstore.storage.leveldb import LEVEL0_TABLES_MAX
 
 HEADROOM_FLUSHES = 2
 HEADROOM_BYTES_MAX = 128 * 1024 * 1024
-"""How much may be applied beyond the flush threshold: a multiple of it, and no more than this."""
+"""Limit on bytes applied beyond the flush threshold: `HEADROOM_FLUSHES` times the threshold, up to this."""
 
 LEVEL0_TABLES_USUAL = 4
-"""LevelDB begins to merge at this many."""
+"""LevelDB starts a compaction at this many level-0 tables."""
 
 HALF_PRESSURE_BYTES_PER_S = 32 * 1024 * 1024
-"""The rate at a pressure of 0.5. It is nine times that at 0.25, and a ninth at 0.75."""
+"""Write rate at a pressure of 0.5. The rate is nine times higher at 0.25, and nine times lower at 0.75."""
 
 DELAY_S_MIN = 0.002
 """Shorter delays accumulate, since timers are only exact to a millisecond."""
 DELAY_S_MAX = 0.5
 """The longest delay of one group while there is headroom. Reads and renewals wait behind it."""
 STEP_S = 0.02
-"""The pressure is measured again at this interval, so a delay ends when its cause does."""
+"""Interval for re-measuring the pressure, so that a delay ends as soon as its cause does."""
 
 SEPARATED_WEIGHT = 1 / 4
-"""How much records count towards a flush if their values go to a file. They take no room in the memtable, and
-are quick to replay. Each flush is costly, since reads soon make LevelDB merge its table with all others."""
+"""Weight towards the flush threshold of records whose values go to a value file. Those values use no memtable
+space and replay quickly. Flushes are costly, since reads soon make LevelDB compact the new table with all
+others."""
 
 FLUSH_FREE_SHARE = 64
 """A flush creates a table, and LevelDB compacts a dozen of them at once, also at startup. It rewrites all of
 them before it removes any. So a flush is limited to the free disk space divided by this."""
 FLUSH_BYTES_MIN = 1024 * 1024
-"""The lower bound of that limit. A smaller flush is not worth a sync."""
+"""Lower bound of the flush size limit. A smaller flush is not worth a sync."""
 
 
 def flush_pressure(unflushed_bytes: int, flush_bytes: int) -> float:
@@ -52,7 +53,7 @@ def flush_pressure(unflushed_bytes: int, flush_bytes: int) -> float:
 
 def merge_pressure(level0_tables: int) -> float:
     """Return the pressure from level-0 tables. It stays below 1, since only a further write reveals that
-    merges have failed."""
+    compactions have failed."""
     excess = min(level0_tables, LEVEL0_TABLES_MAX) - LEVEL0_TABLES_USUAL
     return excess / (LEVEL0_TABLES_MAX + 1 - LEVEL0_TABLES_USUAL)
 
@@ -72,7 +73,7 @@ class Backpressure:
     def __init__(self, pressure: Callable[[], float]) -> None:
         self._pressure = pressure
         self.settled_bytes = 0
-        """The written bytes for which no more delay is due."""
+        """Written bytes whose delay has already been served."""
 
     def delays(self, written_bytes: int) -> Iterator[float]:
         """Yield the seconds to wait before the next group, given the total of bytes written so far."""
@@ -93,7 +94,7 @@ class Backpressure:
 
 
 class FlushBudget:
-    """Counts the bytes that were written since the last flush, and says when the next one is due.
+    """Counts the bytes that were written since the last flush, to decide when the next flush is due.
 
     Only the loop's thread counts writes, and only the flushing thread calls `renew`, so no lock is needed.
     """
@@ -104,7 +105,7 @@ class FlushBudget:
         self._bytes_max = bytes_max
         self.limit_bytes = self._limit_for_free_space()
         self.written_bytes = 0
-        """Since the store was opened."""
+        """Total since the store was opened."""
         self._discounted_bytes = 0
         self.flushed_bytes = 0
         """`weighted_bytes` when the last flush began."""
@@ -122,7 +123,7 @@ class FlushBudget:
         return self.written_bytes - self._discounted_bytes - self.flushed_bytes >= self.limit_bytes
 
     def discount(self, separated_bytes: int) -> None:
-        """Count written values less, because they went to a value file."""
+        """Apply `SEPARATED_WEIGHT` to bytes that went to a value file."""
         self._discounted_bytes += int(separated_bytes * (1 - SEPARATED_WEIGHT))
 
     def renew(self, flushed_bytes: int) -> None:
@@ -132,8 +133,8 @@ class FlushBudget:
 
     def _limit_for_free_space(self) -> int:
         try:
-            found = os.statvfs(self._path)
+            stats = os.statvfs(self._path)
         except OSError:
             return self._bytes_max
-        fitting = found.f_bavail * found.f_frsize // FLUSH_FREE_SHARE
-        return min(self._bytes_max, max(fitting, FLUSH_BYTES_MIN))
+        fitting_bytes = stats.f_bavail * stats.f_frsize // FLUSH_FREE_SHARE
+        return min(self._bytes_max, max(fitting_bytes, FLUSH_BYTES_MIN))

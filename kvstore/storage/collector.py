@@ -50,18 +50,18 @@ GARBAGE_BYTES_MIN = 4 * 1024 * 1024
 GARBAGE_SHARE = 1 / 8
 """A collection scans all records, so it waits until this share of the files has become garbage."""
 GARBAGE_SHARE_SHORT = 1 / 64
-"""The same once the garbage exceeds the room. `GARBAGE_BYTES_MIN` does not apply then."""
+"""Replaces `GARBAGE_SHARE` and `GARBAGE_BYTES_MIN` once the garbage exceeds `room_bytes`."""
 SWEEP_WAIT_S_MAX = 5.0
-"""How long a collection waits for the sweeper, which steady compactions may keep busy for ever."""
+"""Maximum wait for the sweeper, which frequent compactions may keep busy indefinitely."""
 
 LIVE_SHARE_MAX = 1 / 2
 """A file is rewritten when at most this share of it is live, so no more is written than is freed."""
 LIVE_SHARE_MAX_THOROUGH = 15 / 16
-"""The same for `Defragment`, and while the garbage exceeds the room."""
+"""Replaces `LIVE_SHARE_MAX` for `Defragment`, and while the garbage exceeds `room_bytes`."""
 
 SMALL_FILE_BYTES = 2 * 1024 * 1024
 SMALL_FILES_MAX = 8
-"""Each start and each collection may leave a small file. More than this many are merged."""
+"""Each startup and each collection may leave a small file. Above this count, they are merged."""
 
 ROUND_BYTES_MAX = 256 * 1024 * 1024
 ROUND_STATE_SHARE = 1 / 16
@@ -70,16 +70,16 @@ ROUND_FREE_SHARE = 1 / 8
 a round takes no further file beyond this size, this share of all files, or this share of the free space."""
 PIECE_BYTES_MIN = 1024 * 1024
 PIECE_STATE_SHARE = 1 / 32
-"""Each round scans all records. So however little room is left, a piece of a file is at least this size and
+"""Each round scans all records. So however little space is left, a piece of a file is at least this size and
 this share of all files, if the disk allows it."""
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
-"""Moving waits for a sync after this much, so it never outruns the disk that it shares with the Raft log."""
+"""Sync after moving this many bytes, to avoid outrunning the disk that is shared with the Raft log."""
 
 REPLAY_FREE_BYTES = 256 * 1024 * 1024
-"""With less free space, a start cannot wait for a collection: the replay of the log may not fit."""
+"""With less free space than this, startup cannot wait for a collection, since the log replay may not fit."""
 
 LOOP_SHARE = 0.3
-"""Share of the loop's time. Moving a value takes a small fraction of what its request has taken."""
+"""Share of the loop's time. Moving a value costs a small fraction of the request that wrote it."""
 PINNED_POLL_S = 0.5
 """How often to check whether the readers of retired files have finished."""
 
@@ -105,7 +105,7 @@ class Collector:
         is_swept: Callable[[], bool],
     ) -> None:
         """Collect the garbage of `engine`. `flush` is called in one of `threads`. `is_swept`: whether the
-        sweeper has nothing left to do. Until then, values may look live that are about to be removed."""
+        sweeper has nothing left to do. Until then, values that are about to be removed may look live."""
         self._engine = engine
         self._files = engine.files
         self._threads = threads
@@ -113,37 +113,36 @@ class Collector:
         self._flush = flush
         self._is_swept = is_swept
         self.room_bytes = math.inf
-        """How much the state may still grow."""
+        """Remaining capacity for the state."""
         self.garbage_bytes = 0
-        """How much of the files is not live. The sweeper's reports add to it, and each scan corrects it."""
+        """Estimated dead bytes in the files. Sweeper reports increase it, and each scan corrects it."""
         self.unscanned_bytes = self._files.size_bytes
-        """What an earlier process has left, until the first scan has found its garbage."""
+        """Size of the files left by an earlier process, until the first scan has measured their garbage."""
         self._new_bytes = 0
         """The size of the values that were swept since the last collection began."""
         self._kept_bytes = 0
-        """The garbage that the last collection would have left however little room there was."""
+        """Garbage that even a thorough run of the last collection would have left."""
         self._is_requested = engine.has_value_files
         self._is_thorough = False
         self._waits_since_s: float | None = None
         self._is_early = False
         """Whether the last collection began before the sweeper had finished, and so must be repeated."""
         self._is_interrupted = False
-        """Whether the last collection has left work for when `_removable` is empty."""
+        """Whether the last collection was interrupted, and resumes once `_removable` is empty."""
         self._removable: set[int] = set()
-        """Retired and shortened files whose old contents only readers may still need."""
+        """Retired or shortened files whose old contents are needed only by open readers."""
 
     def request(self) -> None:
-        """Make a thorough collection due."""
+        """Request a thorough collection."""
         self._is_requested = self._is_thorough = self._engine.has_value_files
 
     def record_swept(self, size_bytes: int) -> None:
-        """Record that values of this size have become garbage."""
         self._new_bytes += size_bytes
         self.garbage_bytes += size_bytes
 
     @property
     def can_free_space(self) -> bool:
-        """Whether a collection would be worthwhile if there were no room."""
+        """Whether a collection would be worthwhile on a full disk."""
         return self.garbage_bytes - self._kept_bytes > self._files.size_bytes * GARBAGE_SHARE_SHORT
 
     async def run(self) -> None:
@@ -171,10 +170,9 @@ class Collector:
         return self._is_swept() or monotonic() - self._waits_since_s >= SWEEP_WAIT_S_MAX
 
     async def collect(self) -> None:
-        """Run one collection."""
         self._is_early = not self._is_swept()
         is_thorough = self._is_thorough and (self._is_requested or not self._is_early)
-        self._is_thorough &= self._is_early  # for the repetition
+        self._is_thorough &= self._is_early  # keep the flag for the repeat run
         self._is_requested = self._is_interrupted = False
         self._waits_since_s = None
         sizes, live = await self._measure()
@@ -209,8 +207,8 @@ class Collector:
         return sizes, live
 
     def _next_round(self, chosen: list[int], live: LiveValues) -> dict[int, int]:
-        """Return the first of the `chosen` files, as many as there is space to rewrite, each with the offset
-        from which on it is moved."""
+        """Plan a round: the leading `chosen` files that there is space to rewrite, each with its cut offset.
+        Values past the cut are moved."""
         free_bytes, state_bytes = disk_usage(self._engine.name).free, self._files.size_bytes
         piece_bytes = max(self.room_bytes / 2, state_bytes * PIECE_STATE_SHARE, PIECE_BYTES_MIN)
         piece_bytes = int(min(piece_bytes, free_bytes / 4))
@@ -222,7 +220,8 @@ class Collector:
             cut, cost_bytes = 0, min(live.total_bytes[number], size_bytes)
             if cost_bytes > piece_bytes:
                 cut = size_bytes - piece_bytes
-                cost_bytes = min(cost_bytes, piece_bytes + live.largest_bytes[number])  # one may span the cut
+                # one value may span the cut
+                cost_bytes = min(cost_bytes, piece_bytes + live.largest_bytes[number])
             if moved_bytes < min(bytes_max, piece_bytes) and moved_bytes + cost_bytes <= free_bytes / 2:
                 cuts[number] = cut
                 moved_bytes += cost_bytes
@@ -260,9 +259,9 @@ class Collector:
 
 def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> None:
     """On a nearly full disk, free the values that a crash has left unflushed. The replay writes them again,
-    so each failed start would otherwise leave less space for the next.
+    so each failed startup would otherwise leave less space for the next.
 
-    No write may be unflushed. Raises plyvel.Error, OSError, StateWorkStopped.
+    All writes must be flushed. Raises plyvel.Error, OSError, StateWorkStopped.
     """
     if not engine.has_value_files or disk_usage(engine.name).free >= REPLAY_FREE_BYTES:
         return
@@ -296,28 +295,31 @@ def live_values(engine: Engine, damage: Damage) -> Sliced[LiveValues]:
     live: Counter[int] = Counter()
     largest: Counter[int] = Counter()
     for family in FAMILIES:
-        found: Counter[int] = Counter()
-        for some in _stubs(engine, family, {}):
-            for record, stub in some:
+        family_bytes: Counter[int] = Counter()
+        for chunk in _stubs(engine, family, {}):
+            for record, stub in chunk:
                 number, offset, length, _ = pointer_of(stub)
                 if offset + length > engine.files.sizes.get(number, 0):
                     damage.add(engine.files.damaged(record, stub, "is missing or truncated"))
-                found[number] += length
+                family_bytes[number] += length
                 if length > largest[number]:
                     largest[number] = length
             yield
-        live |= found  # the maximum: a `c` record shares its event's value, unless it awaits its removal
+        live |= (
+            family_bytes  # the maximum: a `c` record shares its event's value, unless it awaits its removal
+        )
     return LiveValues(live, largest)
 
 
 def move_values(
     engine: Engine, cuts: dict[int, int], damage: Damage, on_moved: Callable[[int], None]
 ) -> Sliced[None]:
-    """Move all live values that end behind an offset out of some sealed files. A file with a damaged value
-    cannot be cut, and is removed from `cuts`. `on_moved` gets the size of the copies. Raises plyvel.Error."""
+    """Move all live values that end past the `cuts` out of their sealed files. A file with a corrupt value
+    cannot be cut, and is removed from `cuts`. `on_moved` receives the size of the copies. Raises
+    plyvel.Error."""
     for family in FAMILIES:
-        for some in _stubs(engine, family, cuts):
-            records = [record for record, stub in some if _is_behind(stub, cuts)]
+        for chunk in _stubs(engine, family, cuts):
+            records = [record for record, stub in chunk if _is_behind(stub, cuts)]
             while records:
                 before_bytes = engine.files.appended_bytes
                 if _rewrite(engine, records, cuts, damage):
@@ -333,8 +335,8 @@ def _is_behind(stub: bytes, cuts: Mapping[int, int]) -> bool:
 
 
 def _rewrite(engine: Engine, records: list[bytes], cuts: dict[int, int], damage: Damage) -> bool:
-    """Move the values of those `records` that still point behind the `cuts`, and update the `c` records
-    that share them. Return False if a flush is in the way."""
+    """Move the values of those `records` that still point past the `cuts`, and update the `c` records that
+    share them. Return False if a flush blocks the write."""
     large: dict[bytes, bytes] = {}
     for record in records:
         stub = engine.raw.get(record, b"", verify_checksums=True)
@@ -364,19 +366,20 @@ def events_end(engine: Engine) -> bytes:
 
 
 def _stubs(engine: Engine, family: bytes, cuts: Mapping[int, int]) -> Iterator[list[tuple[bytes, bytes]]]:
-    """Yield the stubs of a family, a slice at a time. Values behind the `cuts` count towards a slice."""
+    """Yield the stubs of a family, a slice at a time. Values past the `cuts` count towards a slice."""
     start, stop = family, LATEST_END if family == LATEST else events_end(engine)
     while start < stop:
-        found, worked = [], 0
-        # Raw iterators report a damaged block at each step. Stubs that were skipped would pass for garbage.
+        chunk, worked = [], 0
+        # Raw iterators report a corrupt block at each step. Skipped stubs would make live values look like
+        # garbage.
         with engine.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
             cursor.seek(start)
             while (start := cursor.key() if cursor.valid() else stop) < stop and worked < SLICE_BYTES:
                 value = cursor.value()
                 worked += len(start) + len(value) + RECORD_COST_BYTES
                 if value >= STUB_MIN:
-                    found.append((start, value))
+                    chunk.append((start, value))
                     if cuts and _is_behind(value, cuts):
                         worked += pointer_of(value)[2]
                 cursor.next()
-        yield found
+        yield chunk

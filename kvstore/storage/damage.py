@@ -1,7 +1,7 @@
 """Damaged values: how one is identified, which are known, and how one is replaced (ADR 0045).
 
 A stub has the length and the checksum of its value, and LevelDB's own checksums protect the stub. So damage
-in a value file says nothing about the rest of the state, and a copy from any source can be verified.
+in a value file implies nothing about the rest of the state, and a copy from any source can be verified.
 
     unnoticed   a read, the collector or the scrub finds it
     listed      in `Damage`. Reads of it fail, and a command that needs it waits
@@ -40,16 +40,16 @@ from kvstore.storage.errors import reason_of
 logger = logging.getLogger(__name__)
 
 LISTED_BYTES_MAX = 4 * 1024 * 1024
-"""Limits the list to about 16,000 values. Further ones are listed when they are found again."""
+"""Limits the list to about 16,000 values. Values that do not fit are added when they are next detected."""
 ENTRY_BYTES: Final = 256
-"""The memory of an entry besides its key."""
+"""Memory overhead of an entry, excluding its key."""
 
 LOGGED_MAX: Final = 16
-"""With more values on the list, further ones are not logged: a lost file has thousands."""
+"""Logging stops at this list length, since a lost file has thousands of values."""
 LOGGED_KEY_BYTES_MAX: Final = 200
 
 POLL_S: Final = 0.005
-"""How often a command checks whether the value that it waits for is repaired."""
+"""Poll interval of a command that waits for a repair."""
 
 
 class ValueId(NamedTuple):
@@ -78,8 +78,8 @@ class ValueId(NamedTuple):
 
 
 class ValueDamaged(plyvel.CorruptionError):  # type: ignore[misc]  # plyvel has no types
-    """A value cannot be read from its file. Code that does not expect this treats it as a corrupt state,
-    which is always safe. It must never become the result of a command."""
+    """A value cannot be read from its file. Callers that do not handle this error treat it as a corrupt
+    state, which is always safe. It must never become the result of a command."""
 
     def __init__(self, value: ValueId, reason: str) -> None:
         super().__init__(reason)
@@ -87,21 +87,21 @@ class ValueDamaged(plyvel.CorruptionError):  # type: ignore[misc]  # plyvel has 
 
 
 class Damage:
-    """The known damage of a member's state. Use it on the loop's thread."""
+    """Known corruption in a member's state. Use it on the loop's thread."""
 
     def __init__(self) -> None:
         self.values: OrderedDict[ValueId, bool] = OrderedDict()
-        """The damaged values, the most urgent first, each with whether an attempt to repair it has failed."""
+        """Corrupt values, most urgent first, mapped to whether a repair attempt has failed."""
         self.awaited: ValueId | None = None
         """The value that the next command needs. Nothing is applied meanwhile."""
         self.requested: ValueId | None = None
-        """The latest damaged value that a request has needed."""
+        """The corrupt value that a request needed most recently."""
         self.table_corruption: str | None = None
-        """The corruption that the scrub has found in LevelDB's tables, and no request has met yet."""
+        """Table corruption found by the scrub, which no request has hit yet."""
         self.blocks_snapshot = False
-        """Whether a snapshot does not fit beside the corrupt state that was set aside. Set in a thread."""
+        """Whether a snapshot does not fit beside the retained corrupt state. Set in a thread."""
         self.wake_repair: Callable[[], object] | None = None
-        """Called, from any thread, when there is something to repair. None if nothing repairs this state."""
+        """Wakes the repair task; may be called from any thread. None if this state has no repair task."""
         self.repaired = 0
         """How many values were repaired since the process started."""
         self.scrubbed_unix_s = 0.0
@@ -110,7 +110,7 @@ class Damage:
         self._changed = asyncio.Event()
 
     def add(self, error: ValueDamaged, *, is_awaited: bool = False) -> None:
-        """List a value, or move it to the front."""
+        """Add a value to the list, or move it to the front."""
         value = error.value
         is_new = value not in self.values
         if is_new:
@@ -134,7 +134,7 @@ class Damage:
             self.wake()
 
     def wake(self) -> None:
-        """Start a round of repairs, if something repairs this state."""
+        """Wake the repair task, if there is one."""
         if self.wake_repair is not None:
             self.wake_repair()
 
@@ -151,13 +151,13 @@ class Damage:
             self._changed.set()
 
     def clear(self) -> None:
-        """Forget the damage of a state that was replaced."""
+        """Reset after the state has been replaced."""
         self.values.clear()
         self.table_corruption, self.blocks_snapshot, self._listed_bytes = None, False, 0
         self._changed.set()
 
     def status_lines(self) -> Iterator[str]:
-        """Yield what an operator should know. Anybody may ask for a status, so it names no keys."""
+        """Yield status messages for operators. They name no keys, since anybody may request the status."""
         if self.awaited is not None and self.values.get(self.awaited):
             revision = self.awaited.revision
             yield f"damaged state: it applies no writes, for lack of the value of revision {revision}"
@@ -215,7 +215,7 @@ def is_damaged(db: Any, value: ValueId) -> bool:
 
 
 def replace_value(db: Any, value: ValueId, stored: bytes) -> bool:
-    """Point the stubs of a version to a new copy of `stored`. Return False if a flush is in the way. Call
+    """Point the stubs of a version to a new copy of `stored`. Return False if a flush blocks the write. Call
     this from the applying thread. Raises plyvel.Error."""
     assert value.matches(stored), "the copy was not verified"
     large = {}

@@ -67,7 +67,7 @@ class StateFacts(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        """Nothing was ever applied to it, and it did not come from a backup."""
+        """Whether the state has no applied commands and was not restored from a backup."""
         return not self.applied_index and self.revision == FIRST_REVISION and not self.base
 
 
@@ -81,7 +81,6 @@ class Database:
         self.predecessors = Predecessors()
         self.slot = slot
         self._views = 0
-        """The number of open views."""
         self._when_unused: Callable[[], None] | None = None
         self.leases = LeaseTable()
         self.exact_ranges = ExactRanges(level_db)
@@ -163,18 +162,17 @@ class Database:
         migrations.record_repaired(self.slot)
 
     def size_bytes(self) -> int:
-        """Return the size of the state on disk."""
         return leveldb.directory_bytes(self.slot)
 
     def close(self) -> None:
-        """Close LevelDB, even if views are open. What was not synced is lost: the next start ignores it."""
+        """Close LevelDB, even if views are open. Unsynced writes are discarded at the next startup."""
         self._when_unused = None
         self.level_db.close()
 
 
 @contextmanager
 def state_errors(path: str) -> Iterator[None]:
-    """Turn the errors of LevelDB and the operating system into StateError."""
+    """Convert LevelDB and OS errors to StateError."""
     try:
         yield
     except plyvel.CorruptionError as error:
@@ -191,23 +189,23 @@ def _read_leases(db: Any, leases: LeaseTable) -> None:
 
 def read_facts(db: Any, slot: str) -> StateFacts:
     """Read the metadata of the state in `slot`. Raises plyvel.Error, StateError."""
-    form = db.get(META_FORMAT, verify_checksums=True)
-    if form is None:
-        # The format is the very first write, so no other record can be there without it.
+    stored_format = db.get(META_FORMAT, verify_checksums=True)
+    if stored_format is None:
+        # The format is always written first, so no other record can exist without it.
         if next(db.iterator(include_value=False, verify_checksums=True), None) is not None:
             raise StateCorrupt(slot, "there are records, but their format is missing")
         db.put(META_FORMAT, META_NUMBER.pack(FORMAT))
         return StateFacts()
-    (found,) = META_NUMBER.unpack(form)
-    if found not in (FORMAT, FORMAT_WITH_VALUE_FILES):
-        raise StateFormatUnknown(slot, found, FORMAT_WITH_VALUE_FILES)
+    (state_format,) = META_NUMBER.unpack(stored_format)
+    if state_format not in (FORMAT, FORMAT_WITH_VALUE_FILES):
+        raise StateFormatUnknown(slot, state_format, FORMAT_WITH_VALUE_FILES)
     facts = StateFacts()
     position = db.get(META_POSITION, verify_checksums=True)
     if position is not None:
         facts = StateFacts(*POSITION.unpack(position))
     range_tombstones = db.iterator(prefix=META_RANGE_TOMBSTONE, verify_checksums=True)
     return facts._replace(
-        format=found,
+        format=state_format,
         swept=db.get(META_SWEPT, NOTHING_SWEPT, verify_checksums=True),
         base=db.get(META_BASE, b"", verify_checksums=True),
         alarms=unpack_alarms(db.get(META_ALARMS, b"", verify_checksums=True)),

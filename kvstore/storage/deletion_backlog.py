@@ -26,9 +26,9 @@ from kvstore.mvcc.stubs import FAMILIES
 BACKLOG_RECORDS_MAX = 20_000
 """Consecutive markers among the latest versions. A scan skips this many in 6 ms."""
 HISTORY_BACKLOG_RECORDS_MAX = 50_000
-"""The same limit for the index and the events, 15 ms: few requests scan these, and those are slow anyway. A
-compaction rewrites every table that it touches, on each level, and a table holds some tens of thousands of
-these records. With a lower limit the same tables would be rewritten repeatedly."""
+"""The same limit for the index and the events, 15 ms: few requests scan these, and such requests are slow
+anyway. A compaction rewrites every table that it touches, on each level, and a table holds some tens of
+thousands of these records. With a lower limit the same tables would be rewritten repeatedly."""
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
 """Markers contain the key, and take space until they are compacted, even on a full disk. Only long keys reach
 this limit first."""
@@ -36,7 +36,7 @@ OVERFULL_FACTOR = 4
 """While LevelDB compacts, the sweeper may remove up to this multiple of the limits from the history. Under
 sustained writes LevelDB's thread is busy, and a sweeper that waited for it each time would never catch up."""
 REST_FILL_MIN = 1 / 8
-"""A sweep that has filled a range also has its rest compacted at the end, from this share of the limits."""
+"""After a sweep that filled a range, the remainder is compacted too, from this share of the limits."""
 
 
 class RemovedRange:
@@ -59,7 +59,7 @@ class RemovedRange:
 
     @property
     def fill(self) -> float:
-        """The markers as a multiple of their limit."""
+        """Marker count or size as a fraction of its limit, whichever is higher."""
         records_max = BACKLOG_RECORDS_MAX if self.low[:1] == LATEST else HISTORY_BACKLOG_RECORDS_MAX
         return max(self.count / records_max, self.marker_bytes / BACKLOG_BYTES_MAX)
 
@@ -81,13 +81,12 @@ class DeletionBacklog:
         self._level_db = level_db
         self._open: dict[bytes, RemovedRange] = {}
         self._filled: set[bytes] = set()
-        """The families of which the current sweep has filled a range."""
+        """Families in which the current sweep has filled a range."""
         self.last_event = EVENT
         """The key of the newest event that was deleted."""
 
     @property
     def has_full(self) -> bool:
-        """Whether some ranges are due for compaction."""
         return any(each.is_full for each in self._open.values())
 
     @property
@@ -109,7 +108,7 @@ class DeletionBacklog:
             del rest[first:]
 
     def end_sweep(self) -> None:
-        """Record that the sweep has removed all that it had to."""
+        """Record that the sweep has finished."""
         for family, each in self._open.items():
             each.is_rest |= family in self._filled and each.fill >= REST_FILL_MIN
         self._filled.clear()

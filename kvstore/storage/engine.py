@@ -20,10 +20,10 @@ from kvstore.storage.value_files import Pin, ValueFiles
 
 LAST_SYNC_BYTES = 512 * 1024
 EARLY_SYNCS_MAX = 3
-"""Applying pauses for the last sync before a flush. Up to this many earlier ones try to leave it no more than
+"""Applying pauses for the last sync before a flush. Up to this many earlier syncs try to reduce its size to
 `LAST_SYNC_BYTES`."""
 PAUSE_S_MAX = 0.5
-"""After this long applying continues, with inline values: reads and renewals wait behind it."""
+"""Maximum pause, since reads and renewals wait behind it. Applying then continues with inline values."""
 
 _MEMORY_PROPERTY: Final = b"leveldb.approximate-memory-usage"
 """The size of the memtables and the block cache together."""
@@ -37,7 +37,7 @@ class Engine:
         """Take ownership of `raw` and `files`. `memtable_bytes_max`: the size above which the LevelDB `raw`
         flushes on its own."""
         self.raw = raw
-        """LevelDB itself, whose records may be stubs. Only for reading."""
+        """The underlying LevelDB, whose records may be stubs. Use it only for reading."""
         self.files = files
         self.name: str = raw.name
         self.get_property = raw.get_property
@@ -47,9 +47,10 @@ class Engine:
         self._memtable_bytes_max = memtable_bytes_max
         self._write_lock = Lock()
         self._closed_log: int | None = None
-        """During a flush, the WAL of the memtable that must get no more pointers."""
+        """During a flush, the WAL number of the memtable that must receive no more pointers."""
         self._may_have_switched_itself = False
-        """Whether a write has found the memtable full since then. A new WAL proves nothing after that."""
+        """Whether a write found the memtable full during this flush. If so, a new WAL does not prove that the
+        flush has switched memtables."""
         self._pause_end_s = 0.0
         self._written_bytes = self._flushed_bytes = 0
 
@@ -59,7 +60,7 @@ class Engine:
         return self._written_bytes - self._flushed_bytes
 
     def table_bytes(self) -> int:
-        """Return the size of LevelDB's tables, without those that a merge is writing or has replaced."""
+        """Return the size of the tables, excluding those that a compaction is writing or has replaced."""
         size_bytes: int = self.approximate_size(b"", b"\xff")
         return size_bytes
 
@@ -80,7 +81,7 @@ class Engine:
     # -- reading ------------------------------------------------------------------------------------------
 
     def whole(self, record: bytes, value: bytes) -> bytes:
-        """Return a record with its value, given what LevelDB holds of it."""
+        """Return a record including its value, given its raw LevelDB entry."""
         if value < STUB_MIN:
             return value
         family = record[:1]
@@ -99,7 +100,7 @@ class Engine:
         return value if value < STUB_MIN else self.whole(record, value)
 
     def iterator(self, **options: Any) -> Any:
-        """Iterate over the records as they are now. `options`: plyvel's."""
+        """Iterate over a point-in-time view of the records. `options` are passed to plyvel."""
         with self._write_lock:
             pin, found = self.files.pin, self.raw.iterator(**options)
         return _WholeRecords(self, found, pin) if options.get("include_value", True) else found
@@ -123,10 +124,10 @@ class Engine:
             batch.delete(record)
 
     def write(self, batch: Any, large: dict[bytes, bytes] | None = None, *, may_inline: bool = True) -> bool:
-        """Write a batch of plyvel together with `large` records, whose values go to a file.
+        """Write a plyvel batch together with `large` records, whose values go to a file.
 
-        Return False if a flush forbids new pointers. Then they were stored inline if `may_inline`, and
-        otherwise nothing was written.
+        Return False if a flush forbids new pointers. In that case the values were stored inline if
+        `may_inline`, and otherwise nothing was written.
         """
         with self._write_lock:
             if (self.files.unsynced_bytes or self._closed_log is not None) and self._is_memtable_full():
@@ -213,10 +214,10 @@ class Engine:
     def _is_memtable_closed(self) -> bool:
         """Whether a flush has begun its last sync, and LevelDB has not switched memtables yet.
 
-        `compact_range` returns only after any merge in progress, but a new WAL shows the switch at once.
+        `compact_range` returns only after any compaction in progress, but a new WAL shows the switch at once.
         """
         if self._closed_log and not self._may_have_switched_itself:
-            with suppress(OSError):  # then it stays closed until the flush has ended
+            with suppress(OSError):  # on error, the memtable counts as closed until the flush ends
                 if newest_log(self.name) > self._closed_log:
                     self._closed_log = None
         return self._closed_log is not None
@@ -225,11 +226,11 @@ class Engine:
 def newest_log(slot: str) -> int:
     """Return the number of LevelDB's WAL, which rises with each new memtable. Raises OSError."""
     logs = (int(name.removesuffix(".log")) for name in os.listdir(slot) if name.endswith(".log"))
-    return max(logs, default=0)  # none if a second process, which was refused, has removed them
+    return max(logs, default=0)  # empty if a rejected second process removed the WALs
 
 
 class Batch:
-    """Changes that are written atomically."""
+    """An atomic write batch."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -271,7 +272,7 @@ class SeparatingBatch:
 
 
 class _WholeRecords:
-    """Wraps an iterator of plyvel: reads the values of stubs, and pins their files until it is closed."""
+    """Wraps a plyvel iterator: reads the values of stubs, and pins their files until it is closed."""
 
     def __init__(self, engine: Engine, found: Any, pin: Pin) -> None:
         self._whole = engine.whole

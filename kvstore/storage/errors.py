@@ -7,7 +7,7 @@ class StateError(Exception):
     """The state on this member's disk cannot be used."""
 
     suggests_replacement = False
-    """Whether the message advises to replace this member with an empty one."""
+    """Whether the message recommends replacing this member with an empty one."""
 
 
 class StateCorrupt(StateError):
@@ -35,7 +35,7 @@ class StateWorkStopped(StateError):
 
 
 def never() -> bool:
-    """A `should_stop` callback that never stops the work."""
+    """The default `should_stop` callback."""
     return False
 
 
@@ -98,7 +98,7 @@ class CommandUnknown(StateError):
 
 
 class StateFormatUnknown(StateError):
-    """A release with another format has written the state. Nothing was changed."""
+    """The state was written by a release with a different format. Nothing was changed."""
 
     def __init__(self, path: str, found: int, known: int) -> None:
         super().__init__(

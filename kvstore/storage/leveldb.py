@@ -4,7 +4,7 @@ kvstore.storage.slots selects its directory.
 
 LevelDB's own write-ahead log (WAL) is never trusted. Writes to it are not synced, and after a power cut an
 unsynced WAL may keep newer records and lose older ones: replaying it would produce a state that never
-existed. So `*.log` is deleted at every start. What remains is the synced tables, which always hold a prefix
+existed. So `*.log` is deleted at every startup. What remains is the synced tables, which always hold a prefix
 of the writes, because LevelDB flushes whole memtables in order. Each batch contains the applied position
 (`m|position`), which identifies that prefix, and the Raft log is replayed from there. A clean shutdown
 flushes first, so nothing is replayed and no shutdown marker is needed.
@@ -40,7 +40,7 @@ from raft import sync_file, sync_path
 logger = logging.getLogger(__name__)
 
 CORRUPT_MARKER = "CORRUPT"
-"""A file that is created when a running member finds its state corrupt. It contains the reason."""
+"""Marker file created when a running member finds its state corrupt. It contains the reason."""
 
 BLOOM_BITS = 10
 """A put looks up the key's previous version. For a new key, the filter avoids reading a block."""
@@ -53,11 +53,11 @@ BLOCK_CACHE_BYTES = 32 * 1024 * 1024
 TABLE_SUFFIX = ".ldb"
 TABLE_BYTES = 2 * 1024 * 1024
 SMALL_DISK_BYTES = 1024 * 1024 * 1024
-"""A merge may write two dozen tables before it removes any, which a small reserve cannot take. So with less
-free space than this at the start, tables have half the usual size, which is LevelDB's minimum."""
+"""A compaction may write two dozen tables before it removes any, which may not fit in a small reserve. With
+less free space than this at startup, tables are half the usual size (LevelDB's minimum)."""
 
 OPEN_FILES_MAX = 1000
-"""LevelDB's default. It maps the tables that it keeps open, so what was read of them is resident memory."""
+"""LevelDB's default. Open tables are memory-mapped, so the pages read from them count as resident memory."""
 
 MEMTABLE_BYTES_MAX = 512 * 1024 * 1024
 """At this size LevelDB would flush its memtable on its own. That must not happen: the next write would block
@@ -79,8 +79,8 @@ gets two thirds of it. Every flush waits for that thread, so on a busy machine a
 the writers too, and an unprivileged process cannot raise it again."""
 
 FLUSH_ATTEMPTS_MAX = 20
-"""How many times to request a memtable flush. If another thread is writing, LevelDB may group the request
-with that write, and so drop it."""
+"""Maximum attempts to request a memtable flush. LevelDB may group the request with another thread's write,
+which drops it."""
 
 _priority_lock = Lock()
 _is_priority_lowered = False
@@ -98,8 +98,8 @@ def open_level_db(
     memtable_bytes_max: int = 0,
     open_files_max: int = OPEN_FILES_MAX,
 ) -> Engine:
-    """Open the LevelDB in `slot`, or create it if `create`. `trusts_wal`: replay the WAL, which is a running
-    member's. `memtable_bytes_max`: 0 selects the default.
+    """Open the LevelDB in `slot`, or create it if `create`. `trusts_wal`: replay the WAL, which was copied
+    from a running member. `memtable_bytes_max`: 0 selects the default.
 
     Raises StateCorrupt, StateFailed.
     """
@@ -194,12 +194,12 @@ def compact_range(level_db: Engine, start: bytes, stop: bytes) -> bool:
 
 
 def level0_tables(level_db: Engine) -> int:
-    """Return the number of tables that were flushed, and are not merged yet."""
+    """Return the number of level-0 tables: flushed, but not yet compacted."""
     return int(level_db.get_property(_LEVEL0_TABLES_PROPERTY) or 0)
 
 
 def table_sizes(level_db: Engine) -> dict[int, int]:
-    """Return the sizes of the tables that LevelDB uses now, by their numbers."""
+    """Return the sizes of LevelDB's live tables, by table number."""
     listed = _LISTED_TABLE.findall(level_db.get_property(b"leveldb.sstables"))
     return {int(number): int(size_bytes) for number, size_bytes in listed}
 
@@ -242,8 +242,8 @@ def wipe(path: str, *, keeps_retained: bool = False) -> None:
 
 
 def directory_bytes(path: str, suffix: str = "") -> int:
-    """Return the size of the files in `path` whose names end in `suffix`. Files come and go meanwhile, so it
-    is approximate."""
+    """Return the size of the files in `path` whose names end in `suffix`. The result is approximate, since
+    files change concurrently."""
     total = 0
     with os.scandir(path) as entries:
         for entry in entries:

@@ -16,8 +16,8 @@ from typing import BinaryIO, Final, NamedTuple
 BLOCK_BYTES: Final = 32 * 1024
 FRAGMENT_HEADER: Final = Struct("<4xHB")
 FINAL_TYPES: Final = (1, 4)
-"""A whole edit, and the last fragment of one that spans blocks. LevelDB silently drops other fragments at the
-end of the file, and the rest of a block after a header of zeros."""
+"""Fragment types that end an edit: a whole edit, or the last fragment of one. LevelDB silently drops other
+fragments at the end of the file, and the rest of a block after an all-zero header."""
 
 _LOG_NUMBER: Final = 2
 _DELETED_TABLE: Final = 6
@@ -32,14 +32,14 @@ _FIELDS: Final = {
     _NEW_TABLE: (3, 2),  # its level, number and size; its first and last key
     9: (1, 0),  # the previous log number
 }
-"""By tag, how many numbers a field has, and how many strings after them."""
+"""For each tag, the field's number of varints, and the number of strings that follow them."""
 
 
 class Version(NamedTuple):
     end: int
     """The size of the manifest up to this version."""
     tables: set[int]
-    """The numbers of its tables. The next version reuses this set."""
+    """Table numbers. The same set object is reused for the next version."""
     log_number: int
 
 
@@ -53,13 +53,13 @@ def versions(manifest: BinaryIO) -> Iterator[Version]:
                 log_number = numbers[0]
             elif tag == _DELETED_TABLE:
                 tables.discard(numbers[1])
-            elif tag == _NEW_TABLE:  # these come last, so a table that only changes its level stays
+            elif tag == _NEW_TABLE:  # additions come last, so a table that only moves between levels is kept
                 tables.add(numbers[1])
         yield Version(end, tables, log_number)
 
 
 def _edits(manifest: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Yield the offset at which each edit ends, and the edit."""
+    """Yield (end offset, edit) for each edit."""
     block_offset, edit = 0, b""
     while block := manifest.read(BLOCK_BYTES):
         end = 0

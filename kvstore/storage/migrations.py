@@ -126,17 +126,16 @@ def repair_state(
 
 
 def split_records(tables: bytes) -> list[bytes]:
-    """Return the records of which one table may hold a newer version and the next one an older. `tables`:
-    LevelDB's list of tables."""
-    found = []
+    """Return the records whose versions may span two adjacent tables in LevelDB's listing `tables`."""
+    records = []
     last = None
     for line in tables.split(b"\n"):
         table = _TABLE.fullmatch(line)
         if table is not None and table[1] == last:
             # A key may contain text that looks like an escaped byte. Such a key is missed.
-            found.append(_ESCAPED.sub(lambda escaped: bytes([int(escaped[1], 16)]), table[1]))
+            records.append(_ESCAPED.sub(lambda escaped: bytes([int(escaped[1], 16)]), table[1]))
         last = None if table is None else table[2]
-    return found
+    return records
 
 
 def _view(level_db: Any) -> SnapshotView:
@@ -144,7 +143,7 @@ def _view(level_db: Any) -> SnapshotView:
 
 
 def _sum_of_versions(level_db: Any, start: bytes, stop: bytes, reached: Reached) -> tuple[int, int]:
-    """Return a checksum that is the same for two families with the same versions, each in its own order."""
+    """Return an order-independent checksum of the versions in a record family."""
     count = total = 0
     with level_db.iterator(
         start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
@@ -158,19 +157,19 @@ def _sum_of_versions(level_db: Any, start: bytes, stop: bytes, reached: Reached)
 
 def _change(level_db: Any, changes: Iterator[_Change]) -> int:
     changed = 0
-    while some := list(islice(changes, _CHANGED_AT_ONCE)):
+    while chunk := list(islice(changes, _CHANGED_AT_ONCE)):
         with level_db.write_batch() as batch:
-            for record, value in some:
+            for record, value in chunk:
                 if value is None:
                     batch.delete(record)
                 else:
                     batch.put(record, value)
-        changed += len(some)
+        changed += len(chunk)
     return changed
 
 
 def _paired(view: SnapshotView, swept: bytes, slot: str, reached: Reached) -> Iterator[_Change]:
-    """Yield the changes after which each version is in both families of history, or in none."""
+    """Yield the changes that put each version in both history families, or in neither."""
     for record, flag in view.items(INDEX, INDEX_END):
         reached(record)
         event = event_of_index(record)
@@ -234,8 +233,7 @@ class Progress:
     """Logs the progress of a pass over some families of records, and stops it on demand."""
 
     def __init__(self, level_db: Any, families: Sequence[bytes], should_stop: Callable[[], bool]) -> None:
-        """Start timing a pass. `families`: the first byte of each, in the order of the work. `should_stop` is
-        asked often."""
+        """`families`: each family's first byte, in processing order. `should_stop` is polled often."""
         self._level_db = level_db
         self._families = families
         self._should_stop = should_stop

@@ -1,7 +1,7 @@
 """Tracks and removes the states that the current one has superseded.
 
 A *replaced* state was the current one until a snapshot arrived. When its last read has finished, a thread
-closes and removes it. A *retained* state was found at the start, and may be the only copy of some data. It
+closes and removes it. A *retained* state was found at startup, and may be the only copy of some data. It
 stays until the current state is complete. kvstore.storage.slots lists what a crash leaves.
 """
 
@@ -37,7 +37,7 @@ class OldStates:
         self._is_closing.set()
 
     def close(self) -> None:
-        """Wait for the thread, and close the replaced states that are still read."""
+        """Wait for the thread, and close the replaced states that still have readers."""
         self.removals.shutdown(wait=True)
         for database, sweeper in self.replaced.items():
             sweeper.join()

@@ -1,4 +1,4 @@
-"""Opens the state that a start finds on disk, or an empty one. No data is removed, whatever goes wrong.
+"""Opens the state on disk at startup, or creates an empty one. No data is removed, whatever goes wrong.
 
 kvstore.storage.slots lists what a crash leaves.
 """
@@ -21,7 +21,7 @@ from raft import sync_path
 logger = logging.getLogger(__name__)
 
 _LEVEL_DB_CORRUPTION: Final = "Corruption: "
-"""LevelDB puts this into each report of a corrupt file."""
+"""Appears in every LevelDB error about a corrupt file."""
 
 
 class Opened(NamedTuple):
@@ -29,7 +29,7 @@ class Opened(NamedTuple):
     retained: set[str]
     """The other slots that may have data."""
     lost_reason: str
-    """What is wrong with the state on disk, or "". If set, `database` is a substitute, and not active."""
+    """Why the state on disk is unusable, or "". If set, `database` is an inactive substitute."""
 
 
 def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], lost_reason: str) -> Opened:
@@ -66,9 +66,9 @@ def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], l
 def _open_active(slot: str, should_stop: Callable[[], bool]) -> tuple[Database, str]:
     """Open the active slot, or a copy of it. Also return the reason for a copy.
 
-    LevelDB takes an incomplete record in its manifest for a torn write, and deletes the tables of all that
-    may follow. But the file may be truncated, or have a wrong length in it. Only the log can show whether
-    those tables are needed, so LevelDB gets a copy, which shares the large files.
+    LevelDB treats an incomplete manifest record as a torn write, and deletes the tables of any later records.
+    But the file may instead be truncated, or contain a corrupt length. Only the log can show whether those
+    tables are needed, so LevelDB gets a copy, which shares the large files.
     """
     verification.check_access(slot)
     manifest, is_incomplete = verification.check_manifest(slot)
@@ -93,7 +93,7 @@ def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Da
     try:
         with state_errors(slot), ExitStack() as on_error:
             on_error.callback(engine.close)
-            # LevelDB's lock is held by now, so these belong to no other process.
+            # LevelDB's lock is held now, so no other process owns these slots.
             slots.remove_disposable(os.path.dirname(slot), [slot])
             if is_repaired:
                 migrations.record_repaired(slot)
@@ -117,8 +117,8 @@ def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Da
 
 
 def _had_corrupt_table(slot: str) -> bool:
-    """Whether an earlier run has met a corrupt table, which may have been put back since. Raises StateCorrupt
-    if it has marked the state for a reason that a start cannot verify, such as a wrong hash."""
+    """Whether an earlier run hit a corrupt table, which may have been restored since. Raises StateCorrupt if
+    the state was marked for a reason that cannot be verified at startup, such as a hash mismatch."""
     marker = Path(slot, leveldb.CORRUPT_MARKER)
     try:
         reason = marker.read_text("utf-8", "replace").strip()

@@ -1,6 +1,6 @@
 """LevelDB for Python: plyvel, or plyvel_next, which has the same API and wheels for newer versions of Python.
 
-Both read what the other has written.
+Their files are interchangeable.
 """
 
 try:

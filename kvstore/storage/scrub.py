@@ -1,8 +1,8 @@
-"""The scrub: it reads a whole state slowly, to find the damage that no request has met (ADR 0045).
+"""The scrub slowly reads the whole state to find corruption that no request has hit (ADR 0045).
 
 A pass scans all of LevelDB with checksums, and verifies the value of each event that is a stub. A `c` record
-shares the value of its event. Each slice runs in a thread, on the state of that moment, so a pass pins
-nothing and never makes the event loop wait for the disk. Nothing about a pass is stored.
+shares the value of its event. Each slice runs in a thread, on the then-current state, so a pass pins nothing
+and never makes the event loop wait for the disk. Nothing about a pass is stored.
 """
 
 from __future__ import annotations
@@ -29,11 +29,10 @@ BYTES_PER_S = 2 * 1024 * 1024
 """The rate of a pass: sixteen slices a second, or a gigabyte in nine minutes."""
 
 FIRST_PAUSE_S_MAX = 30.0
-"""The first pass begins this long after a start, so that a member that often restarts is scrubbed too."""
+"""Maximum delay of the first pass after startup, so that frequently restarted members are scrubbed too."""
 
 PAUSE_PASSES = 9
-"""A pause lasts at least this many times as long as the pass before it, so a large state is not read all the
-time."""
+"""Minimum ratio of a pause to the preceding pass, so that a large state is not read continuously."""
 
 
 class Slice(NamedTuple):
@@ -47,14 +46,13 @@ class Scrub:
     """Schedules the passes over one state. Use it on the loop's thread."""
 
     def __init__(self, engine: Engine, threads: Executor, damage: Damage) -> None:
-        """Findings go to `damage`."""
         self._engine = engine
         self._threads = threads
         self._damage = damage
         self._is_requested = asyncio.Event()
 
     def request(self) -> None:
-        """End the present pause, or skip the next."""
+        """End the current pause, or skip the next one."""
         self._is_requested.set()
 
     async def run(self, pause_s_min: float) -> None:
@@ -69,13 +67,12 @@ class Scrub:
             pause_s = max(pause_s_min, PAUSE_PASSES * (time.monotonic() - began_s))
 
     async def scrub(self) -> None:
-        """Run one pass."""
         for family in (EVENT, LATEST, INDEX, META):
             try:
                 await self._scrub_family(family)
             except plyvel.CorruptionError as error:
                 self._damage.add_table(error)
-            except plyvel.IOError as error:  # such as a lack of descriptors, which must not end the member
+            except plyvel.IOError as error:  # e.g. out of file descriptors, which must not stop the member
                 logger.warning("the scrub is incomplete: %s", reason_of(error))
                 return
         self._damage.scrubbed_unix_s = time.time()

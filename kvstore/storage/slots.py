@@ -56,7 +56,7 @@ ACTIVE_NAME: Final = "active"
 _ACTIVE_NEW: Final = "active.new"
 _DISPOSABLE: Final = "DISPOSABLE"
 _DAMAGED: Final = "damaged"
-"""The name that a corrupt slot may have in an old directory."""
+"""Name of a corrupt slot in older data directories."""
 _SLOT: Final = re.compile(r"slot-(\d{6,15})")
 _ACTIVE_BYTES_MAX: Final = 64
 LEVEL_DB_CURRENT: Final = "CURRENT"
@@ -97,7 +97,7 @@ def _active_name(path: str) -> str | None:
 
 def _names_in(directory: str) -> list[str]:
     """List a directory that may be missing. Raises OSError for any other error, which os.path.exists would
-    take for a missing file."""
+    mistake for a missing file."""
     try:
         return os.listdir(directory)
     except FileNotFoundError:
@@ -121,7 +121,7 @@ def complete_slots(path: str) -> list[str]:
 
 def make_slot(path: str) -> str:
     """Create a disposable slot for a new state, and return its path. Raises OSError."""
-    taken = [*os.listdir(path), _active_name(path) or ""]  # a slot that is missing may be put back
+    taken = [*os.listdir(path), _active_name(path) or ""]  # a missing slot may be restored later
     numbers = [int(match[1]) for name in taken if (match := _SLOT.fullmatch(name))]
     slot = os.path.join(path, f"slot-{max(numbers, default=0) + 1:06}")
     os.mkdir(slot, 0o700)
@@ -159,11 +159,11 @@ def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
 
 
 def copy_active(path: str, target: str, link: Callable[[str, str], None] = os.link) -> None:
-    """Copy the state in `path`, which nobody has open, to the directory `target`. Without a state `target`
-    stays as it is.
+    """Copy the state in `path`, which must not be open, to the directory `target`. Without a state `target`
+    is left unchanged.
 
     Tables and value files never change while they are shared, so both use links where the file system allows.
-    os.symlink as `link` reaches other file systems; then the copy needs the original. Raises
+    Passing os.symlink as `link` works across file systems, but the copy then depends on the original. Raises
     StateCorrupt, StateFailed, OSError.
     """
     slot = active_slot(path)
@@ -219,7 +219,7 @@ def remove_slot(slot: str, should_stop: Callable[[], bool] = lambda: False) -> N
     """
     if os.path.islink(slot):  # an operator has moved it to another disk
         return os.unlink(slot)
-    with suppress(FileNotFoundError):  # a rename, since a full disk may not take a new file
+    with suppress(FileNotFoundError):  # rename, since creating a file may fail on a full disk
         os.rename(os.path.join(slot, LEVEL_DB_CURRENT), os.path.join(slot, _DISPOSABLE))
         sync_path(slot)
     with suppress(FileNotFoundError):

@@ -19,10 +19,10 @@ PAUSE_S_MIN = 0.001
 PAUSE_TURNS = 2.0
 """The length of a pause, as a multiple of the turn before."""
 DELAY_SHARE = 1 / 4
-"""A turn lasts for this share of the time by which it is late: a fifth of a saturated loop."""
+"""A turn lasts this fraction of its scheduling delay, which gives the sweeper a fifth of a saturated loop."""
 TURN_S_MAX = 0.004
 TURN_SLICES_MAX = 16
-"""A turn begins no further slice after so long, or so many."""
+"""Limits on a turn's duration and slice count."""
 
 
 class SweepPace:
@@ -31,7 +31,7 @@ class SweepPace:
     def __init__(self, activity: Callable[[], int]) -> None:
         self.idleness = Idleness(activity)
         self._due_s: float | None = None
-        """When the pause ends; None if the next turn follows none."""
+        """When the current pause ends; None if there is no pause."""
 
     def begin_turn(self, now_s: float) -> float:
         """Return the time until which a turn that begins now may start further slices."""

@@ -53,18 +53,18 @@ logger = logging.getLogger(__name__)
 
 RECLAIM_BYTES_MIN = 2 * 1024 * 1024
 RECLAIM_SHARE = 8
-"""Reclaiming rewrites all tables. So it waits until the removed bytes reach the size of the state, with its
-value files, divided by this, or else the size of the tables."""
+"""Reclaiming rewrites all tables, so it waits until the removed bytes reach 1/RECLAIM_SHARE of the state
+(including value files), or the size of the tables if that is less."""
 RECLAIM_SHARE_SHORT = 64
-"""The same divisor once the garbage exceeds the room. `RECLAIM_BYTES_MIN` does not apply then."""
+"""Replaces `RECLAIM_SHARE` and `RECLAIM_BYTES_MIN` once the garbage exceeds the remaining capacity."""
 COPIES = 2
 """A removed version was also its key's latest one, and that record may still be in a table."""
 EVENT_BYTES_PER_LATEST = 2
-"""How much more a version may take as an event than as a latest record, which is shorter and compresses
-better."""
+"""Maximum size ratio of a version's event to its latest record, which is shorter and compresses better."""
 
 FLUSH_BYTES_MIN = 4096
-"""Unflushed writes are not compressed, so they are flushed early if they exceed the room, and this size."""
+"""Unflushed writes are uncompressed, so they are flushed early if they exceed both this size and the
+remaining capacity."""
 
 DISCARD_PAUSE_S = 5.0
 """LevelDB deletes tables that a closed iterator had pinned only after it writes another table. On a full disk
@@ -76,14 +76,14 @@ UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """The sweeper flushes after writing this many bytes of key tombstones, which accumulate in the memtable."""
 
 BACKLOG_SHARE = 8
-"""A range of which less than 1/BACKLOG_SHARE was removed has no long run of markers, and is not compacted."""
+"""A range with under 1/BACKLOG_SHARE of its data removed has no long marker run, and is not compacted."""
 
 PIECE_BYTES = 16 * 1024 * 1024
-"""What one compact_range rewrites: a few tables, some tenths of a second."""
+"""Bytes rewritten by one compact_range call: a few tables, in a few tenths of a second."""
 PIECE_FREE_SHARE = 8
 SMALL_PIECE_BYTES = 1024 * 1024
-"""It writes before it removes, and also the tables around the piece. So a piece is at most the free space
-divided by that share, down to this size."""
+"""A compaction writes before it removes, and also rewrites adjacent tables. So a piece is limited to
+1/PIECE_FREE_SHARE of the free space, with this size as the lower bound."""
 
 SPLIT_BYTES = 64
 """How many leading key bytes are used to bisect a range. Keys with a longer common prefix stay in one
@@ -91,7 +91,7 @@ piece."""
 
 
 class _Range(NamedTuple):
-    """Keys whose space is to be reclaimed."""
+    """A key range whose space is to be reclaimed."""
 
     start: bytes
     stop: bytes
@@ -143,20 +143,20 @@ class Sweeper:
         self._removed_bytes = 0
         """Bytes removed since space was last reclaimed, minus what backlog compactions have freed."""
         self._reclaiming_bytes = 0
-        """What `_removed_bytes` was when the reclaiming in progress began."""
+        """Value of `_removed_bytes` when the current reclaim began."""
         self._unsynced_bytes = 0
         self._pace = SweepPace(activity)
         self._backlog = DeletionBacklog(db)
         self._pieces: deque[_Range] = deque()
-        """The key ranges that are still to be compacted."""
+        """Key ranges waiting for compaction."""
         self._has_swept_deletes = False
-        """Since space was last reclaimed."""
+        """Whether deletes were swept since space was last reclaimed."""
         self._has_index_markers = False
         """Whether full ranges of the index were left uncompacted since it was last scanned."""
         self._is_index_merge_due = False
         self._is_merging = False
         self._is_suspended = False
-        """Whether slices wait for that merge."""
+        """Whether slices are waiting for the running compaction or flush."""
         self._collector = Collector(db, self._threads, damage, flush=sync, is_swept=is_done)
         self._collecting: asyncio.Task[None] | None = None
         self.scrub = Scrub(db, self._threads, damage)
@@ -259,8 +259,8 @@ class Sweeper:
         )
 
     def _compacted_bytes(self) -> int:
-        """Return how much the compacted history takes in the tables, beyond the one version of each key that
-        stays. That version is also the key's latest record, unless it has changed since."""
+        """Return the table space used by compacted history, beyond the one version of each key that is
+        retained. That version is also the key's latest record, unless it has changed since."""
         _, compact_revision = self._state()
         history_bytes = self._approximate_size(EVENT, EVENT + swept_end(compact_revision))
         deleted_bytes = sum(
@@ -272,15 +272,15 @@ class Sweeper:
         return max(history_bytes - EVENT_BYTES_PER_LATEST * latest_bytes, 0)
 
     def _unswept_share(self) -> float:
-        """Return the share of the history that the sweep has yet to pass. It removes about as much."""
+        """Return the share of the history still to be swept, which approximates the share removed."""
         swept, compact_revision = self._state()
         if swept >= swept_end(compact_revision):
             return 0.0
         return history_share(self._db, swept, swept_end(compact_revision))
 
     def report_space(self, *, is_short: bool, room_bytes: float) -> None:
-        """Keep the garbage below `room_bytes`, by which the state may still grow. While space `is_short`,
-        there is no room. Call this periodically."""
+        """Keep the garbage below `room_bytes`, the state's remaining capacity, which counts as 0 while space
+        `is_short`. Call this periodically."""
         begins = is_short and not self._is_space_short
         self._is_space_short = is_short
         self._room_bytes = self._collector.room_bytes = 0 if is_short else max(room_bytes, 0)
@@ -328,7 +328,7 @@ class Sweeper:
             self._collecting.add_done_callback(self._check_result)
 
     def request_reclaim(self) -> None:
-        """Reclaim all the space that can be, once nothing is left to sweep."""
+        """Reclaim as much space as possible once the sweep is done."""
         if self._loop is not None and not self._stopped.is_set():
             self._is_reclaim_requested = True
             self._reclaim_if_requested()
@@ -336,7 +336,7 @@ class Sweeper:
 
     @property
     def is_reclaiming(self) -> bool:
-        """Whether space is being reclaimed, in the tables or the value files, or that is requested."""
+        """Whether a reclaim of tables or value files is running or requested."""
         is_busy = self._is_reclaim_requested or self._is_reclaiming or self._is_collecting
         return is_busy and not self._stopped.is_set()
 
@@ -346,8 +346,8 @@ class Sweeper:
             self.reclaim_soon(is_thorough=True)
 
     def reclaim_soon(self, *, is_thorough: bool = False) -> None:
-        """Start reclaiming the space of LevelDB's tables in the background. Unless it `is_thorough`, this
-        spares the tables in which the sweeps since the start can have left no garbage."""
+        """Start reclaiming the space of LevelDB's tables in the background. Unless `is_thorough`, skip tables
+        in which no sweep since startup can have left garbage."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
@@ -415,7 +415,7 @@ class Sweeper:
         return True
 
     def slice_now(self) -> None:
-        """Do a slice at once, without a pause before it."""
+        """Run one slice immediately."""
         self._account(self._sweep_slice())
 
     def _run_turn(self) -> None:
@@ -523,7 +523,7 @@ class Sweeper:
         for removed in full:
             if self._stopped.is_set():
                 break
-            # The widest range does not grow with the fill: flushes wait for its compaction.
+            # The size limit is independent of the fill, because flushes wait for this compaction.
             bytes_max = BACKLOG_SHARE * removed.size_bytes / removed.fill + PIECE_BYTES // 8
             if self._approximate_size(removed.low, removed.high) <= bytes_max:
                 compact_range(self._db, removed.low, removed.high + b"\x00")
@@ -531,11 +531,10 @@ class Sweeper:
             elif removed.low.startswith(INDEX):
                 self._has_index_markers = True
         if not freed_bytes and not self._stopped.is_set():
-            self._discard()  # at least flush: each marker takes longer to write as the memtable grows
+            self._discard()  # flush anyway: writing markers gets slower as the memtable grows
         return freed_bytes
 
     def _compact_index(self) -> None:
-        """Compact the whole index, piece by piece."""
         self._sync()  # the size estimates leave out the memtable
         for start, stop in self._cut(INDEX, INDEX_END):
             if self._stopped.is_set():
@@ -564,10 +563,10 @@ def pieces(
 ) -> list[tuple[bytes, bytes]]:
     """Split [start, stop) into pieces of at most `piece_bytes`, as far as bisecting the keys allows.
 
-    LevelDB estimates the sizes of ranges but offers no split points. So bisect the keys, taken as numbers,
-    until the pieces are small enough. Empty ones are left out.
+    LevelDB estimates the sizes of ranges but offers no split points. So bisect the keys, treated as integers,
+    until the pieces are small enough. Empty pieces are left out.
     """
-    found: list[tuple[bytes, bytes]] = []
+    result: list[tuple[bytes, bytes]] = []
     open_ranges = [(start, stop)]
     while open_ranges:
         low, high = open_ranges.pop()
@@ -576,10 +575,10 @@ def pieces(
             continue
         middle = _middle(low, high) if size > piece_bytes else low
         if middle == low:
-            found.append((low, high))
+            result.append((low, high))
         else:
             open_ranges += (middle, high), (low, middle)
-    return found
+    return result
 
 
 def _middle(low: bytes, high: bytes) -> bytes:

@@ -1,8 +1,8 @@
 """Measures and estimates the disk usage of a state, with and without its garbage.
 
 *Garbage* is what the background work frees without any command: compacted history that is not swept yet, and
-what sweeps have left in LevelDB's tables and in the value files. The collector knows the last exactly. Tables
-are compressed, so their garbage is known only once they have been rewritten.
+what sweeps have left in LevelDB's tables and in the value files. The collector knows the value files' garbage
+exactly. Tables are compressed, so their garbage is known only once they have been rewritten.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 RECORD_OVERHEAD_BYTES: Final = 16
-"""What a table adds to a record: lengths, a sequence number, and its part of the index and the filter."""
+"""Per-record table overhead: lengths, a sequence number, and a share of the index and filter."""
 
 SAMPLE_INTERVAL: Final = 16
 SAMPLE_BYTES_MAX: Final = 64 * 1024
-"""The beginning of one large record in this many is compressed, to find out what they take in tables."""
+"""To estimate table size, up to this much of one in `SAMPLE_INTERVAL` large records is compressed."""
 
 
 class Usage(NamedTuple):
-    """The space of a state at one moment."""
+    """A state's disk usage at one point in time."""
 
     size_bytes: int = 0
     """Tables, value files and unflushed writes. Files that are about to be removed do not count."""
     garbage_bytes: int = 0
     """The garbage in the value files."""
     pending_bytes: int = 0
-    """A generous estimate of what else the next flush, sweep and merge of tables may free."""
+    """A high estimate of the additional space that the next flush, sweep and LevelDB compaction may free."""
     can_free_space: bool = False
-    """Whether garbage is being collected, or would be if there were no room."""
+    """Whether garbage is being collected, or would be on a full disk."""
     table_bytes: int = 0
     """The part of `size_bytes` that is in tables."""
     unscanned_bytes: int = 0
-    """After a start, the size of the value files whose garbage is not known yet."""
+    """After startup, the size of the value files whose garbage is not known yet."""
     compacted_bytes: int = 0
-    """A cautious estimate of the part of `pending_bytes` that is compacted history in the tables."""
+    """A low estimate of the part of `pending_bytes` that is compacted history in the tables."""
 
     @property
     def in_use_bytes(self) -> int:
@@ -52,14 +52,14 @@ class Footprint:
 
     Format 2 compresses large values, and format 5 does not. An upgrade rewrites nothing, but a member that
     later gets a snapshot as records, or is restored, writes all large values to value files. Their size is
-    known exactly. That of the tables depends on how well the other records compress.
+    known exactly. The size of the tables depends on how well the other records compress.
     """
 
     def __init__(self, state_format: int) -> None:
         self._has_value_files = state_format >= FORMAT_WITH_VALUE_FILES
         self.file_bytes = 0
         self.table_bytes = 0
-        """Before compression."""
+        """Table size before compression."""
 
     def add(self, record: bytes, value: bytes) -> bool:
         """Count a whole record. Return whether its value goes to a file."""

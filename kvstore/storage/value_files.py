@@ -4,8 +4,8 @@ A file is a plain sequence of values: their lengths and checksums are in the poi
 Only the process that has created a file appends to it. So a torn tail needs no repair, and copies of a state
 can share its files.
 
-Errors are plyvel's, so that an unwritable file is treated like such a table. A value that cannot be read
-raises ValueDamaged (kvstore.storage.damage).
+Errors are plyvel's, so that an unwritable file is treated like an unwritable table. A value that cannot be
+read raises ValueDamaged (kvstore.storage.damage).
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ from raft import sync_file, sync_path
 SUFFIX: Final = ".values"
 _NAME: Final = re.compile(r"([0-9]{6,19})\.values")
 _NEWEST_NAME: Final = "NEWEST"
-"""Holds the highest number so far. If that file goes missing, no new one takes its name, so it can be put
-back. This is a precaution that nothing else depends on, so it is not synced, and errors are ignored."""
+"""Name of the file that records the highest file number so far. If that value file goes missing, its name is
+not reused, so it can be restored. Nothing else depends on this precaution, so the file is not synced, and
+errors are ignored."""
 
 FILE_BYTES = 32 * 1024 * 1024
-"""A file is sealed at this size. It is the unit in which space comes back, unless that is short."""
+"""A file is sealed at this size. Space is reclaimed in whole files, unless the disk is nearly full."""
 
 READ_FILES_MAX = 64
 """Descriptors that stay open for reading. Opening a file again costs about as much as reading a value."""
@@ -51,7 +52,7 @@ WRITEBACK_BYTES = 4 * 1024 * 1024
 hundreds of megabytes at once, and the log's syncs would wait behind them."""
 
 _UNREADABLE: Final = (errno.EIO, errno.EBADMSG)
-"""How a bad sector shows, or a wrong checksum in a file system that has its own."""
+"""Error codes for a bad sector, and for a checksum mismatch detected by the file system."""
 
 
 def name_of(number: int) -> str:
@@ -76,7 +77,7 @@ class ValueFiles:
         self.sizes = {number: os.path.getsize(self._path(number)) for number in numbers}
         """The sizes of the files that are not retired, by number."""
         self.pin = Pin(numbers)
-        """What a reader that begins now must hold."""
+        """The pin that new readers must hold."""
         self._former_pins: WeakSet[Pin] = WeakSet()
         self._newest = max(numbers, default=0)
         with suppress(OSError, ValueError):
@@ -122,7 +123,7 @@ class ValueFiles:
 
     def find_damaged(self, stubs: Sequence[tuple[bytes, bytes]]) -> list[ValueDamaged]:
         """Read the values of these records and stubs, and return the errors of the damaged ones. Raises
-        plyvel.Error. This has its own descriptors, so no other reader waits for its disk."""
+        plyvel.Error. Uses its own descriptors, so its I/O blocks no other reader."""
         damaged = []
         if not self._are_surely_intact(stubs):
             for record, stub in stubs:
@@ -176,14 +177,14 @@ class ValueFiles:
         return error
 
     def prefetch(self, stub: bytes) -> None:
-        """Let the kernel begin to read what `stub` points to, so that `read` need not wait for the disk."""
+        """Ask the kernel to read ahead the value of `stub`, so that `read` need not wait for the disk."""
         if sys.platform == "linux":
             number, offset, length, _ = POINTER.unpack_from(stub, -POINTER_BYTES)
             try:
                 with self._lock:
                     os.posix_fadvise(self._reader(number), offset, length, os.POSIX_FADV_WILLNEED)
             except OSError:
-                return  # `read` reports what matters
+                return  # `read` reports any real error
 
     def _reader(self, number: int) -> int:
         if number in self._readers:
@@ -228,7 +229,7 @@ class ValueFiles:
         self.record_newest()
 
     def record_newest(self) -> None:
-        """Keep later processes from reusing the name of any file so far."""
+        """Record the highest file number, so that later processes never reuse a name."""
         if self._newest:
             with suppress(OSError):
                 descriptor = os.open(os.path.join(self._slot, _NEWEST_NAME), os.O_WRONLY | os.O_CREAT, 0o600)
@@ -240,7 +241,7 @@ class ValueFiles:
         self._is_sealed = True
 
     def avoid(self, number: int) -> None:
-        """Append nothing more to a file that is damaged."""
+        """Stop appending to a corrupt file."""
         if number == self._newest:
             self.seal()
 
@@ -253,8 +254,8 @@ class ValueFiles:
         return self.unsynced_bytes >= WRITEBACK_BYTES
 
     def sync(self) -> None:
-        """Make all values so far durable. Raises plyvel.Error, and then at every later call too: a second
-        sync may report success for data that the first has lost."""
+        """Make all values so far durable. Raises plyvel.Error. A failure is permanent, since a second sync
+        may report success for data that the first one lost."""
         with self._sync_lock:
             self._check_writable()
             with self._lock:
@@ -283,8 +284,7 @@ class ValueFiles:
         return error
 
     def retire(self, cuts: Mapping[int, int]) -> None:
-        """Record that no current record points behind these offsets in sealed files. 0 retires a whole
-        file."""
+        """Record that no current record points past these offsets in sealed files. 0 retires a whole file."""
         for number, cut in cuts.items():
             if cut:
                 self.sizes[number] = cut
@@ -299,7 +299,7 @@ class ValueFiles:
 
     def remove(self, numbers: Collection[int]) -> None:
         """Free the parts of unpinned files that were retired before the last flush began. Raises OSError."""
-        sync_path(self._slot)  # else a power cut could bring back an older manifest, which needs them
+        sync_path(self._slot)  # otherwise a power cut could restore an older manifest that needs these files
         for number in numbers:
             with self._lock:
                 if number in self._readers:
@@ -312,8 +312,8 @@ class ValueFiles:
 
     def _is_shared(self, number: int) -> bool:
         """Whether a copy of the state may use the same file, which must then not change. Raises OSError."""
-        found = os.lstat(self._path(number))
-        return found.st_nlink > 1 or S_ISLNK(found.st_mode)
+        stats = os.lstat(self._path(number))
+        return stats.st_nlink > 1 or S_ISLNK(stats.st_mode)
 
     def trim(self, ends: Mapping[int, int]) -> None:
         """Cut each file to its size in `ends`, and remove all others. Only for a state that was just opened,

@@ -1,7 +1,7 @@
-"""Checks the files of a state where LevelDB does not, and finds out which of them is damaged.
+"""Checks state files for problems that LevelDB misses, and identifies the corrupt file.
 
-Opening a LevelDB rewrites its manifest, and deletes the tables that the manifest does not list. So whatever
-could mislead it, or stop it halfway, is looked for first. Nothing here changes the state.
+Opening a LevelDB rewrites its manifest and deletes unlisted tables. Anything that could mislead or interrupt
+that step is therefore checked first. Nothing here changes the state.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def check_table_sizes(engine: Engine) -> None:
     """Raise StateCorrupt if a table is truncated, which LevelDB would report as an I/O error."""
     for number, size_bytes in leveldb.table_sizes(engine).items():
         table = Path(engine.name, leveldb.table_name(number))
-        with suppress(FileNotFoundError):  # it has just been merged
+        with suppress(FileNotFoundError):  # just removed by a compaction
             if table.stat().st_size < size_bytes:
                 raise StateCorrupt(engine.name, f"{table} is truncated")
 
@@ -75,7 +75,7 @@ def check_tables(engine: Engine, should_stop: Callable[[], bool]) -> None:
 
 
 def check_tables_and_values(engine: Engine, should_stop: Callable[[], bool]) -> None:
-    """Like `check_tables`, and verify the values in files too. A `c` record shares that of its event."""
+    """Like `check_tables`, and verify the values in files too. A `c` record shares its event's value."""
     stubs, size_bytes = [], 0
     for record, stub in _stubs_of_events(engine, should_stop):
         stubs.append((record, stub))
@@ -101,7 +101,7 @@ def _stubs_of_events(engine: Engine, should_stop: Callable[[], bool]) -> Iterato
             if should_stop():
                 raise StateWorkStopped(engine.name)
             yield from [event for event in events if event[1] >= STUB_MIN]
-    # plyvel's iterator takes a corrupt block after the last record for the end. A raw one reports it.
+    # plyvel's iterator mistakes a corrupt final block for the end. A raw iterator reports it.
     with engine.raw.raw_iterator(**options) as cursor:
         cursor.seek(last)
         while cursor.valid():
@@ -119,7 +119,7 @@ def corrupt_tables(slot: str) -> list[str]:
     LevelDB's errors do not name the table. But its repair moves each corrupt one into a directory `lost`, so
     that is run on links to the tables, in a scratch slot.
     """
-    found = []
+    corrupt = []
     with suppress(OSError, plyvel.Error):
         tables = [name for name in os.listdir(slot) if name.endswith(slots.TABLE_SUFFIXES)]
         scratch = slots.make_slot(os.path.dirname(slot))
@@ -127,7 +127,7 @@ def corrupt_tables(slot: str) -> list[str]:
             for name in tables:
                 os.symlink(os.path.abspath(os.path.join(slot, name)), os.path.join(scratch, name))
             plyvel.repair_db(scratch, paranoid_checks=True)
-            found = [name for name in tables if os.path.islink(os.path.join(scratch, "lost", name))]
+            corrupt = [name for name in tables if os.path.islink(os.path.join(scratch, "lost", name))]
         finally:
             slots.remove_slot(scratch)
-    return [os.path.join(slot, name) for name in sorted(found)]
+    return [os.path.join(slot, name) for name in sorted(corrupt)]

@@ -26,7 +26,7 @@ from raft import RaftError
 logger = logging.getLogger(__name__)
 
 PERIOD_S_MAX = 3600.0
-"""The longest time between two compactions, however long the retention is (etcd)."""
+"""Maximum time between compactions regardless of retention, as in etcd."""
 SAMPLES_PER_PERIOD = 10
 REVISION_INTERVAL_S = 300.0
 
@@ -45,7 +45,7 @@ class PeriodicPolicy:
         self._period_s = min(retention_s, PERIOD_S_MAX)
         self.interval_s = self._period_s / SAMPLES_PER_PERIOD
         self._samples: deque[int] = deque(maxlen=round(retention_s / self.interval_s) + 1)
-        """Once it is full, the first is the revision of `retention_s` ago."""
+        """Once full, the first sample is the revision from `retention_s` ago."""
         self._next_s = now_s + retention_s
         self._last_revision = 0
 
@@ -53,8 +53,8 @@ class PeriodicPolicy:
         self._samples.append(revision)
 
     def due(self, now_s: float, revision: int) -> int | None:
-        found = self._samples[0]
-        return found if now_s >= self._next_s and found != self._last_revision else None
+        target = self._samples[0]
+        return target if now_s >= self._next_s and target != self._last_revision else None
 
     def compacted(self, now_s: float, revision: int) -> None:
         self._next_s = now_s + self._period_s
@@ -74,16 +74,14 @@ class RevisionPolicy:
         pass
 
     def due(self, now_s: float, revision: int) -> int | None:
-        found = revision - self._retention
-        return found if found > 0 and found != self._last_revision else None
+        target = revision - self._retention
+        return target if target > 0 and target != self._last_revision else None
 
     def compacted(self, now_s: float, revision: int) -> None:
         self._last_revision = revision
 
 
 class AutoCompactor:
-    """Runs a policy on one member."""
-
     def __init__(
         self,
         settings: AutoCompaction,
@@ -126,7 +124,7 @@ class AutoCompactor:
             await propose_own(self._replica, CommandKind.COMPACT, request, timeout_s=self._timeout_s)
         except ApiError as error:
             if error.message == COMPACTED.message:
-                return True  # somebody else has compacted that far
+                return True  # already compacted that far
             logger.warning("automatic compaction at revision %d: %s", revision, error)
             return False
         except RaftError as error:

@@ -3,8 +3,9 @@
 Every member runs this task, and any may take a step. Each step is idempotent, and none is ever undone.
 
 Format 5 does not compress large values, so a state may grow when a snapshot or a restore rewrites it
-(kvstore.storage.usage). Quotas and disks differ, so each member judges for itself. The one that proposes
-the format asks the others directly: a published verdict would outlive a restart with other limits (ADR 0040).
+(kvstore.storage.usage). Quotas and disks differ, so each member checks its own limits. The member that
+proposes the format asks the others directly: a published result would outlive a restart with other limits
+(ADR 0040).
 """
 
 from __future__ import annotations
@@ -36,22 +37,19 @@ KINDS: Final = (
     CommandKind.WRITES,
     CommandKind.CHECKED,
 )
-"""The kinds that members use whenever they are allowed. Any other is allowed when it is first needed."""
+"""Kinds that members use whenever they are allowed. Other kinds are enabled on first use."""
 
 POLL_S: Final = 1.0
-"""The interval between two attempts."""
 ESTIMATE_INTERVAL_S: Final = 3600.0
 """An estimate reads the whole state, so it is reused for this long."""
 SHRUNK_SHARE: Final = 0.9
-"""A state that did not fit is estimated sooner once it has shrunk to this fraction of its size."""
+"""A state that did not fit is re-estimated early once it has shrunk to this fraction of its size."""
 GROWN_SHARE: Final = RECOVERED_SHARE / 2
 """A state that did fit is estimated again once this fraction of its estimate has been written. That is within
 the safety margin."""
 
 
 class Features:
-    """Enables features from one member."""
-
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._store = context.store
@@ -157,10 +155,10 @@ class Features:
 
 
 def obstacle(estimate: Estimate, quota_bytes: int, room_bytes: float) -> str | None:
-    """Return why a member has no space for the newest format, and what to do; None if it has. `room_bytes` is
-    the free space on its disk above the reserve."""
+    """Return why a member has no space for the newest format, and what to do; None if it has enough.
+    `room_bytes` is the free space on its disk above the reserve."""
     remedies = []
-    # The margin is that by which a member must be below its quota to accept writes again.
+    # Use the same margin that a member needs below its quota to accept writes again.
     needed_quota_bytes = math.ceil(estimate.upgraded_bytes / (1 - RECOVERED_SHARE))
     if 0 < quota_bytes < needed_quota_bytes:
         remedies.append(f"raise --quota-backend-bytes from {quota_bytes} to at least {needed_quota_bytes}")

@@ -1,11 +1,11 @@
 """Expires leases. Each member runs this task, but only the leader does anything.
 
-kvstore.mvcc.leases has the rules. This module has what needs a real clock: how far the leader may advance the
+kvstore.mvcc.leases has the rules. This module uses real time to decide how far the leader may advance the
 lease clock.
 
 Leases that expire together
     They are revoked in rounds, each of which begins when the last one is applied. That leaves room for other
-    writes. The lease clock goes on meanwhile, and each round includes the leases that have expired last
+    writes. The lease clock advances meanwhile, and each round includes the leases that have expired last
     (`LeaseTable.expired`). Among distant members a round is mostly idle, so it grows (`next_window`).
 
 Locks after an outage
@@ -15,7 +15,7 @@ Locks after an outage
 
     A new leader knows a period before its election such that no write sent during it had been acknowledged by
     the election (`Node.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given
-    up, alive or not. So the leader revokes that lease immediately. It spares those granted in its own term,
+    up, alive or not. So the leader revokes that lease immediately. It skips those granted in its own term,
     whose clients have only just arrived.
 """
 
@@ -44,17 +44,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.5
-"""The time between two commands that advance the lease clock. Each is an entry in the log, even when nothing
-else happens."""
+"""Interval between lease clock advances. Each is a log entry, even on an idle cluster."""
 INTERVAL_S_MIN: Final = 0.05
 """Slow commits shorten the interval down to this (`Stopwatch`)."""
 
 LEASES_AT_ONCE_MAX: Final = 64
-"""How many leases a command revokes. Other writes wait while it is applied."""
+"""Maximum leases revoked per command. Other writes wait while it is applied."""
 WINDOW_COMMANDS_MAX: Final = 16
-"""How many such commands a round may have. It bounds the wait if leases with many keys follow small ones."""
+"""Maximum commands per round. Bounds the wait if leases with many keys follow small ones."""
 ROUND_COMMITS_MAX: Final = 1.5
-"""A round should take at most so many times as long as the commit of a trivial command."""
+"""Target limit on a round's duration, as a multiple of the commit latency of a trivial command."""
 
 DRIFT_MAX: Final = 0.005
 """The fraction by which a client's clock may run slower than ours. NTP changes the rate of each by less than
@@ -65,8 +64,9 @@ class Stopwatch:
     """Measures how far the lease clock is behind real time. The caller supplies the time.
 
     A lease that was renewed just before an advance was credited with ADVANCE_MS_MAX, and that advance used
-    only a part of it. So the next one may make up for the time that this one took to commit, by at most the
-    rest. The clock thus keeps real time as long as the interval and two commits fit into ADVANCE_MS_MAX.
+    only a part of it. So the next advance may compensate for this advance's commit latency, up to the unused
+    remainder. The clock thus keeps up with real time as long as the interval and two commits fit into
+    ADVANCE_MS_MAX.
     """
 
     def __init__(self) -> None:
@@ -85,13 +85,12 @@ class Stopwatch:
         return max(0, min(int((now_s - self._since_s) * 1000), ADVANCE_MS_MAX))
 
     def reset(self) -> None:
-        """Forget what was measured."""
         self._clock_ms = -1
 
 
 def next_window(window: int, round_s: float, commit_s: float) -> int:
     """Return the number of commands for the next round, after one of `window` commands that took `round_s`.
-    As in congestion control by delay, it grows only while the commands add little to a commit's latency."""
+    As in delay-based congestion control, the window grows only while the commands add little latency."""
     if round_s < ROUND_COMMITS_MAX * commit_s:
         return min(2 * window, WINDOW_COMMANDS_MAX)
     return max(window // 2, 1)
@@ -102,7 +101,7 @@ def _tolerating_outages() -> Iterator[None]:
     try:
         yield
     except AcksMissing:
-        pass  # this may last for hours, and the policy's state was logged
+        pass  # this may last for hours, and the ack policy's state is already logged
     except (RaftError, ApiError) as error:
         logger.info("leases cannot expire now: %s", error)
 
@@ -136,8 +135,8 @@ class LeaseExpiry:
                 task.cancel()
 
     async def step(self) -> None:
-        """Do what is due now, for a program that has its own loop instead of `run`. The lease clock then
-        waits for the revocations. Raises RaftError, ApiError."""
+        """Run one iteration, for callers that use their own loop instead of `run`. The lease clock then waits
+        for the revocations. Raises RaftError, ApiError."""
         if await self._prepare():
             await self._advance_clock()
             await self._revoke_expired()
@@ -160,13 +159,14 @@ class LeaseExpiry:
                 await self._revoke_expired()
 
     async def _prepare(self) -> bool:
-        """Do what must precede an advance of the clock. Return whether this member is to expire leases."""
+        """Prepare for a clock advance. Return whether this member should expire leases now."""
         replica, leases = self._context.replica, self._context.store.leases
         if replica.leader != replica.node_id:
             self._stopwatch.reset()
             return False
         if not leases:
-            self._stopwatch.passed_ms(leases.clock_ms, self._now_s())  # or the next lease would last longer
+            # otherwise the next lease would last longer
+            self._stopwatch.passed_ms(leases.clock_ms, self._now_s())
             return False
         if CommandKind.LEASE not in replica.command_kinds:
             # The leases were restored from a backup.
@@ -178,7 +178,7 @@ class LeaseExpiry:
         return True
 
     async def _advance_clock(self) -> bool:
-        """Return False if no time has passed, as at a new leader."""
+        """Advance the lease clock. Return False if no time has passed, as on a new leader."""
         leases = self._context.store.leases
         from_ms, began_s = leases.clock_ms, self._now_s()
         passed_ms = self._stopwatch.passed_ms(from_ms, began_s)
@@ -209,10 +209,10 @@ class LeaseExpiry:
         term, quiet_s = replica.term, replica.quiet_s
         await replica.read_barrier(timeout_s=self._timeout_s)
         if replica.term != term:
-            return  # others may have led before it noticed that it was elected, and renewed leases
+            return  # another leader may have renewed leases since this member's election
         newest_term, revision = store.newest_term
         if newest_term < term:
-            revision = store.revision  # nothing of this term is there yet
+            revision = store.revision  # no command of this term has been applied yet
         lost = [
             lease_id
             for lease_id in store.leases.ids()
@@ -231,8 +231,8 @@ class LeaseExpiry:
         """Revoke a lease if it had keys at `revision`."""
         store = self._context.store
         headers = [RangeRequest(key=key, keys_only=True) for key in await store.leased_keys(lease_id)]
-        found = [item for request in headers for item in (await store.range(request)).items]
-        if any(split_stored(stored)[0] <= revision for _, stored in found):
+        items = [item for request in headers for item in (await store.range(request)).items]
+        if any(split_stored(stored)[0] <= revision for _, stored in items):
             with suppress(ApiError):  # its client is alive, and revoked it first
                 await self._propose(LeaseCommand(revoke=lease_id))
 

@@ -44,21 +44,20 @@ from kvstore.storage.usage import Usage
 logger = logging.getLogger(__name__)
 
 MEASURE_INTERVAL_S: Final = 0.25
-"""The time between two measurements. What is written meanwhile must fit into the reserve."""
+"""Interval between measurements. The writes of one interval must fit in the reserve."""
 
 PUBLISH_BACKOFF_S: Final = 1.0
-"""The backoff after a failed attempt to publish."""
 
 LOW_ROOM_BYTES: Final = 1024 * 1024 * 1024
 """With less than this above the reserve, requests must reserve space. Three members may each have 64 MiB of
-them in flight (NodeConfig.proposals_waiting_bytes_max), which take five times that on every disk."""
+requests in flight (NodeConfig.proposals_waiting_bytes_max), which take five times that on every disk."""
 
 REPUBLISH_SHARE: Final = 0.25
-"""The room is published again once the estimate of what is left is wrong by this fraction, or has fallen by
-it. Another member's estimate may fall twice as fast: its batches merge fewer overwrites of the same key."""
+"""Republish once the estimated remaining room is off by this fraction, or has fallen by this fraction.
+Another member's estimate may fall twice as fast: its batches merge fewer overwrites of the same key."""
 
 TIGHT_RESERVES: Final = 1.5
-"""With less free space than this many times the reserve, the disk counts as nearly full. It stops counting so
+"""The disk counts as nearly full once free space drops below this multiple of the reserve, until it rises
 above `RECOVERED_RESERVES` times the reserve."""
 RECOVERED_RESERVES: Final = 2.0
 CRITICAL_RESERVES: Final = 0.5
@@ -77,12 +76,11 @@ prevents flapping."""
 
 
 class Space(NamedTuple):
-    """A member's measurement."""
+    """One measurement of a member's disk space."""
 
     free_bytes: int
-    """The free space on its disk."""
     state_bytes: int = 0
-    """The size of its state; 0 for the bytes that the store has in use."""
+    """Size of the state; 0 means the store's bytes in use."""
 
 
 class SpaceLimits(NamedTuple):
@@ -111,16 +109,16 @@ class SpaceLimits(NamedTuple):
 
     def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
         """Whether a member with this much room should stop serving rather than hold up writes. `others`: the
-        room of each other voter that can go on without it.
+        room of each other voter that can continue without this member.
 
-        A majority must have more room, by so much that their disks are not even nearly full when this one is
-        short. So equal disks fill together, and all take part in the deletes that free them.
+        A majority must have more room, by a margin large enough that their disks are not even nearly full
+        when this one is short. So equal disks fill together, and all take part in the deletes that free them.
         """
         needed_bytes = room_bytes + (TIGHT_RESERVES - 1) * self.reserve_bytes
         return 2 * sum(each >= needed_bytes for each in others) > voters
 
     def shortage(self, space: Space, before: Shortage = Shortage.NONE) -> Shortage:
-        """Return what a member with this much `space` is short of. `before` is the previous result."""
+        """Return the kind of shortage for this `space`. `before` is the previous result."""
         reserve, quota = float(self.reserve_bytes), float(self.quota_bytes)
         if before is Shortage.DISK:
             reserve *= 1 + RECOVERED_SHARE
@@ -134,8 +132,8 @@ class SpaceLimits(NamedTuple):
 
     def discount_garbage(self, space: Space, usage: Usage, before: Shortage) -> Space:
         """Return `space` as if the garbage were collected. Garbage that may yet be freed prevents a shortage
-        from beginning, but does not end one, which would flap. Only compacted history ends a shortage of the
-        quota, since sweeping it can take minutes."""
+        from beginning, but does not end one, which would flap. Only compacted history ends a quota shortage,
+        since sweeping it can take minutes."""
         free_bytes, state_bytes = space.free_bytes, usage.in_use_bytes
         if before is not Shortage.DISK and usage.can_free_space:
             free_bytes = max(free_bytes, self.reserve_bytes)
@@ -169,7 +167,7 @@ class SpaceMonitor:
         self._is_critical = False
         self._shortage = Shortage.NONE
         self._limit = DiskLimit(0, 0)
-        """The room of this member. 0 bytes means that no limit is needed."""
+        """This member's room. 0 bytes means that no limit is needed."""
         self._usage = Usage()
         self._growth_bytes = math.inf
         """How much the state may grow before it reaches the quota, or a request may not fit on the disk."""
@@ -193,8 +191,9 @@ class SpaceMonitor:
     async def check(self) -> None:
         """Measure this member's space, and update which members are short of it."""
         context = self._context
-        written_bytes = context.store.written_bytes  # what is written from here on may not be measured
-        usage = context.store.usage()  # first: if it says that nothing is left to free, the disk shows that
+        written_bytes = context.store.written_bytes  # the measurement may miss writes after this point
+        # read first, so that the disk measurement reflects all space freed so far
+        usage = context.store.usage()
         try:
             space = await asyncio.to_thread(self._measure)
             if not usage.can_free_space and await self._is_merging(space, usage):
@@ -217,18 +216,18 @@ class SpaceMonitor:
             self._step_aside()
 
     def _update_shortages(self) -> None:
-        """Refuse or admit writes, by this member's last measurement and what the others have published."""
+        """Update write admission from the last local measurement and the peers' published records."""
         context, published = self._context, self._published()
         short, rooms = self._shortages(published), self._disk_limits(published)
         context.disk_admission.update(list(rooms.values()), is_short=bool(short))
-        found = short or {
+        shortages = short or {
             member: Shortage.LARGE_REQUEST
             for member, room in rooms.items()
             if context.disk_admission.has_refused(room)
         }
-        if _consequence(found) != _consequence(context.shortages):
-            _log_shortages(found)
-        context.shortages = found
+        if _consequence(shortages) != _consequence(context.shortages):
+            _log_shortages(shortages)
+        context.shortages = shortages
 
     @property
     def _request_bytes(self) -> int:
@@ -237,7 +236,7 @@ class SpaceMonitor:
         return DISK_BYTES_PER_BYTE * context.settings.max_request_bytes * len(context.replica.members)
 
     async def _is_merging(self, space: Space, usage: Usage) -> bool:
-        """Whether room is lacking while LevelDB writes tables that will replace others."""
+        """Whether space is low while a LevelDB compaction is writing replacement tables."""
         if space.free_bytes - self._limits.reserve_bytes > self._request_bytes:
             return False
         before = self._table_file_bytes
@@ -268,8 +267,8 @@ class SpaceMonitor:
         )
 
     def _has_published(self, shortage: Shortage) -> bool:
-        own = self._all_published().get(self._context.replica.node_id)
-        return own is not None and own.shortage == shortage
+        record = self._all_published().get(self._context.replica.node_id)
+        return record is not None and record.shortage == shortage
 
     def _can_step_aside(self, published: Sequence[PublishRequest]) -> bool:
         if self._step_aside is None or not self._limit.headroom_bytes:
@@ -288,15 +287,15 @@ class SpaceMonitor:
         return self._limits.can_step_aside(room_bytes + garbage_bytes, rooms, len(voters))
 
     def _is_time_to_step_aside(self) -> bool:
-        """Whether this member is short, can stop serving, and has said so in the log."""
+        """Whether this member has a disk shortage, may stop serving, and has published that."""
         if not (self._shortage is Shortage.DISK and self._steps_aside):
             return False
-        own = self._all_published().get(self._context.replica.node_id)
-        return own is not None and own.room_until_aside_bytes == NO_ROOM
+        record = self._all_published().get(self._context.replica.node_id)
+        return record is not None and record.room_until_aside_bytes == NO_ROOM
 
     @property
     def _blocking_shortage(self) -> Shortage:
-        """The shortage of this member for which writes are refused."""
+        """This member's shortage, if it causes writes to be refused."""
         return Shortage.NONE if self._steps_aside and self._shortage is Shortage.DISK else self._shortage
 
     @property
@@ -317,10 +316,10 @@ class SpaceMonitor:
         return NO_ROOM if self._shortage is Shortage.DISK else self._limit.headroom_bytes
 
     def _shortages(self, published: Sequence[PublishRequest]) -> Mapping[int, int]:
-        found = {each.member_id: each.shortage for each in published if each.shortage}
+        shortages = {each.member_id: each.shortage for each in published if each.shortage}
         if self._blocking_shortage:
-            found[self._context.replica.node_id] = self._blocking_shortage
-        return found
+            shortages[self._context.replica.node_id] = self._blocking_shortage
+        return shortages
 
     def _disk_limits(self, published: Sequence[PublishRequest]) -> Mapping[int, DiskLimit]:
         rooms = {each.member_id: self._published_limit(each) for each in published if each.room_bytes}
@@ -344,12 +343,12 @@ class SpaceMonitor:
         try:
             return self._context.store.published_members()
         except (ApiError, StateError):
-            return {}  # no state yet, or none any more: then nothing can be written here
+            return {}  # the state is missing or closed, so nothing can be written here
 
     async def keep_publishing(self) -> None:
         """Publish the measurements whenever they have changed enough."""
         while True:
-            await asyncio.sleep(MEASURE_INTERVAL_S)  # first: just after a start, nobody is connected yet
+            await asyncio.sleep(MEASURE_INTERVAL_S)  # sleep first: no peers are connected right after startup
             if self._needs_publishing() and not await self._publish():
                 await asyncio.sleep(PUBLISH_BACKOFF_S)
 
@@ -363,20 +362,25 @@ class SpaceMonitor:
         )
 
     def _needs_publishing(self) -> bool:
-        """Whether the latest measurement differs enough from the published one to be published."""
-        own = self._all_published().get(self._context.replica.node_id)
-        if own is None:
+        """Whether the latest measurement differs enough from the published one."""
+        record = self._all_published().get(self._context.replica.node_id)
+        if record is None:
             return False
-        if own.shortage != self._blocking_shortage or bool(own.room_bytes) != bool(self._limiting_room_bytes):
+        if record.shortage != self._blocking_shortage or bool(record.room_bytes) != bool(
+            self._limiting_room_bytes
+        ):
             return True
-        if bool(own.room_until_aside_bytes) != self._steps_aside or own.is_collecting != self._is_collecting:
+        if (
+            bool(record.room_until_aside_bytes) != self._steps_aside
+            or record.is_collecting != self._is_collecting
+        ):
             return True
-        if (own.room_until_aside_bytes == NO_ROOM) != (self._room_until_aside_bytes == NO_ROOM):
+        if (record.room_until_aside_bytes == NO_ROOM) != (self._room_until_aside_bytes == NO_ROOM):
             return True
         room_bytes = self._limit.headroom_bytes
         if self._shortage or not room_bytes:
             return False
-        published = self._published_limit(own)
+        published = self._published_limit(record)
         left_bytes = published.remaining_bytes(self._context.store.written_bytes)
         difference = max(abs(room_bytes - left_bytes), published.headroom_bytes - left_bytes)
         return difference > REPUBLISH_SHARE * room_bytes

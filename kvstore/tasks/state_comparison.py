@@ -4,7 +4,7 @@ begun     The leader publishes a comparison. So each member applies it at the sa
           hashes its state as of that index, in the background and at a limited rate.
 hashed    Each member publishes that it has begun, and then its hash, in the record that also has its
           name. The log replicates it to all. The next comparison waits until all have done so.
-judged    A majority with one hash is right. A member with another hash marks its state as corrupt and
+judged    The majority's hash is correct. A member with another hash marks its state as corrupt and
           exits, and its next start rebuilds the state. If there is no majority, and the members that are
           still hashing cannot make one, nobody can tell which state is right, and all report that.
 alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes.
@@ -43,7 +43,7 @@ class StateComparison:
         self._replica = context.replica
         self._period_s = period_s
         self._answering: asyncio.Task[None] | None = None
-        """Runs from the beginning of a comparison until this member's answer is published."""
+        """Runs from the start of a comparison until this member's hash is published."""
         self._number = 0
         self._ended_s = 0.0
         """When a member was last seen hashing."""
@@ -53,9 +53,10 @@ class StateComparison:
         self._alarmed: frozenset[int] = frozenset()
 
     async def run(self) -> None:
-        """Take part until cancelled. This member must have published its name, which has also removed what it
-        published about its state before it was started."""
-        # A hash form without a comparison number means: able to take part, but has not yet. See `_is_due`.
+        """Participate until cancelled. This member must have published its name, which also clears the hash
+        that it published before the restart."""
+        # A hash form without a comparison number means that the member can participate, but has not done so
+        # yet. See `_is_due`.
         await change_published(self._context, hash_form=FORM)
         self._store.on_comparison = self._begin
         self._ended_s = self._now_s()
@@ -81,9 +82,9 @@ class StateComparison:
         return asyncio.get_running_loop().time()
 
     def _is_due(self) -> bool:
-        """Whether the next comparison should begin: nobody is hashing any more, and since the last one
-        something was written, or a member was started, or one went away before it had answered, or nobody
-        could tell which state is right."""
+        """Whether to start the next comparison. No member may still be hashing, and since the last comparison
+        there must have been a write, a member start, a member that left before answering, or an undecided
+        result."""
         members = self._replica.members
         published = self._store.published_members()
         unfinished = {
@@ -109,7 +110,7 @@ class StateComparison:
 
     def _begin(self, number: int) -> None:
         if self._answering is not None:
-            self._answering.cancel()  # a new leader has not waited for it
+            self._answering.cancel()  # a new leader started another comparison without waiting
         self._number = number
         self._compared_revision = self._store.revision
         self._answering = asyncio.create_task(self._answer(number, self._store.hash_in_background()))
@@ -131,18 +132,18 @@ class StateComparison:
 
     def _judge(self) -> None:
         published = self._store.published_members()
-        found = differences(published, self._replica.members)
-        if found != self._known:
-            for member in sorted(found.wrong | found.undecided):
-                logger.error("member %x (%s): %s", member, published[member].name, found.describe(member))
-        self._known = found
-        self._update_alarms(found.wrong | found.undecided, published)
-        if self._replica.node_id in found.wrong:
-            self._store.mark_corrupt(found.describe(self._replica.node_id))
+        result = differences(published, self._replica.members)
+        if result != self._known:
+            for member in sorted(result.wrong | result.undecided):
+                logger.error("member %x (%s): %s", member, published[member].name, result.describe(member))
+        self._known = result
+        self._update_alarms(result.wrong | result.undecided, published)
+        if self._replica.node_id in result.wrong:
+            self._store.mark_corrupt(result.describe(self._replica.node_id))
 
     def _update_alarms(self, differing: frozenset[int], published: Mapping[int, PublishRequest]) -> None:
-        """Update the members that have a CORRUPT alarm. One that is hashing again keeps its alarm, although
-        it has withdrawn its previous hash."""
+        """Update the members that have a CORRUPT alarm. A member that is hashing again keeps its alarm,
+        although it has withdrawn its previous hash."""
         replica = self._replica
         present = {replica.node_id, *replica.status().connected}
         if any(is_unfinished(published[member]) for member in present & published.keys()):

@@ -6,12 +6,12 @@
     a read needs a value   the state is rebuilt, if the log reaches back far enough
     in a cluster of one
     the scrub has found    the state is rebuilt, if the intact members are a majority. Otherwise this one
-    a corrupt table        serves on, until a request meets the corruption
+    a corrupt table        keeps serving until a request hits the corruption
     a snapshot does not    the damaged state is removed, if the intact members are a majority
     fit beside the
     damaged state
 
-A rebuild is as after any corruption: the member exits, and its next start begins a new state.
+As after any corruption, to rebuild: the member exits, and its next start begins a new state.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ logger = logging.getLogger(__name__)
 
 BATCH_VALUES_MAX: Final = 64
 BATCH_BYTES_MAX: Final = 1024 * 1024
-"""One round asks for no further value beyond these, so that an urgent one need not wait for long."""
+"""Limits per round, so that an urgent value does not wait long for the next round."""
 
 QUERY_TIMEOUT_S: Final = 1.5
 QUERY_BYTES_PER_S: Final = 128 * 1024
-"""A member has this long to reply, and the time that its values take at this rate."""
+"""A query times out after `QUERY_TIMEOUT_S` plus the transfer time of its values at this rate."""
 
 RETRY_S = 0.5
 RETRY_S_MAX: Final = 10.0
-"""The backoff after a round that has achieved nothing."""
+"""Backoff after a round without progress."""
 
 REBUILD_AFTER_S = 5.0
 """How long a command waits for a value before a rebuild is considered. A member that has the value may only
@@ -63,13 +63,13 @@ class StateRepair:
         self._last_problem: str | None = None
 
     async def run(self) -> None:
-        """Repair until cancelled."""
         store, damage, retry_s = self._store, self._damage, RETRY_S
         finished = damage.repaired
         try:
             while True:
                 self._woken.clear()
-                with suppress(ApiError, StateError):  # the store has failed or closed, and has reported that
+                # the store has failed or closed, and has already reported it
+                with suppress(ApiError, StateError):
                     if await self._round():
                         retry_s = RETRY_S
                         await asyncio.sleep(POLL_S)
@@ -85,7 +85,7 @@ class StateRepair:
             damage.wake_repair = None
 
     async def _round(self) -> bool:
-        """Do what is due. Return whether another round should follow at once."""
+        """Run one repair round. Return whether another should follow immediately."""
         store, damage = self._store, self._damage
         if damage.table_corruption and await self._is_majority_intact() and damage.table_corruption:
             store.mark_corrupt(damage.table_corruption)
@@ -118,9 +118,9 @@ class StateRepair:
         return batch
 
     async def _fetch(self, values: list[ValueId]) -> tuple[list[ValueId], set[ValueId]]:
-        """Repair `values` from the other members. Return those that remain damaged, and those for which a
-        member can offer only a snapshot, since it has compacted them."""
-        left_behind: set[ValueId] = set()
+        """Repair `values` from the other members. Return those that remain corrupt, and those that a peer has
+        compacted and so can supply only through a snapshot."""
+        compacted: set[ValueId] = set()
         problems = []
         for member in self._reachable():
             if not values:
@@ -136,13 +136,13 @@ class StateRepair:
                 if not await self._replace(value, reply):
                     missing.append(value)
                 if reply == queries.COMPACTED:
-                    left_behind.add(value)
+                    compacted.add(value)
             if repaired := len(values) - len(missing):
                 logger.warning("damaged values repaired with copies from member %x: %d", member, repaired)
             problems.append(f"member {member:x} has no intact copy")
             values = missing
         self._report("; ".join(problems) or "no other member is connected", values)
-        return values, left_behind
+        return values, compacted
 
     async def _replace(self, value: ValueId, reply: bytes) -> bool:
         stored = reply[len(queries.YES) :]
@@ -177,7 +177,8 @@ class StateRepair:
     async def _is_majority_intact(self) -> bool:
         """Whether the other voters that report an intact state are a majority of all voters."""
         voters = {node_id for node_id, member in self._node.members.items() if not member.is_learner}
-        # A member whose state is lost has an empty one. The local log must be able to continue theirs.
+        # A member that lost its state has an empty one, so require an index from which the local log can
+        # continue.
         query, intact = queries.intact_query(max(self._node.status().first_index - 1, 1)), 0
         for member in voters.intersection(self._reachable()):
             with suppress(QueryFailed):

@@ -1,4 +1,4 @@
-"""Watches: clients receive every change to the keys that they name, in order and exactly once.
+"""Watches: clients receive every change to the watched keys, in order and exactly once.
 
-Read hub.py first. kvstore.server.services.watch speaks etcd's protocol on top of this.
+Read hub.py first. kvstore.server.services.watch implements etcd's protocol on top of this.
 """

@@ -33,8 +33,8 @@ class Event:
     __slots__ = ("_plain", "_previous", "_record", "is_put", "key", "revision")
 
     def __init__(self, record: bytes, event: bytes, previous: bytes | None = None) -> None:
-        """Parse the key and value of an `r` record (kvstore.mvcc.keys). `previous`: the version that it has
-        replaced, if that is at hand."""
+        """Parse the key and value of an `r` record (kvstore.mvcc.keys). `previous`: the key's previous
+        version, if already loaded."""
         self._previous = previous
         self.revision: int = unpack_revision(record, len(EVENT))[0]
         self.is_put = event[0] == EVENT_PUT
@@ -44,7 +44,7 @@ class Event:
 
     @property
     def has_previous(self) -> bool:
-        """Whether the version that it has replaced is at hand."""
+        """Whether the previous version is already loaded."""
         return self._previous is not None
 
     def encoded(self, before: Before | None) -> bytes:
@@ -59,7 +59,7 @@ class Event:
         previous = None
         if before is not None and not self._creates_key():
             previous = self._previous or before(self.key, self.revision)
-        # protobuf would copy each value several times more.
+        # The compiled encoder avoids protobuf's extra copies of each value.
         if self.is_put and accelerated.routines is not None:
             return accelerated.routines.encode_put_event(self.key, self._record, previous)
         reply = WatchResponse()

@@ -19,12 +19,13 @@ WAITING_BYTES_MAX: Final = 256 * KIB
 """The limit for the send buffer of one stream. Events that do not fit are read from history later."""
 
 BURST_FACTOR: Final = 32
-"""A send buffer may grow to this many times its limit while all of them together are under half of theirs. A
-busy member applies more than the limit in one iteration of the loop, and history costs far more time."""
+"""A send buffer may grow to this multiple of its limit while the total is under half of
+`ALL_WAITING_BYTES_MAX`. A busy member applies more than the limit in one loop iteration, and reading history
+is far slower."""
 
 MERGE_FROM_BYTES: Final = 32 * KIB
-"""From this size of a send buffer on, new events join the queued reply of their watch. After every 64 KiB of
-replies gRPC waits for the event loop, so a busy member can send a backlog only in large replies."""
+"""Once a send buffer reaches this size, new events are merged into their watch's queued reply. After every 64
+KiB of replies gRPC waits for the event loop, so a busy member can send a backlog only in large replies."""
 
 ALL_WAITING_BYTES_MAX: Final = 64 * MIB
 """The limit for the send buffers of all streams of this member. Beyond it, each may buffer one reply."""
@@ -33,19 +34,19 @@ REPLY_BYTES: Final = 128
 """The memory overhead of a reply, besides its events."""
 
 COMPACTED_IDS_MAX: Final = 1024
-"""A stream remembers so many watches that ended as compacted. Most clients never cancel them."""
+"""How many ids of watches cancelled by compaction a stream remembers. Most clients never cancel them."""
 
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 WriteNowait: TypeAlias = Callable[[int, bytes, bytes], bool]
-"""Takes the revision, the `Watcher.head` and the events of a reply. Writes it to the client if that needs no
-wait, and returns whether it did."""
+"""Takes the revision, the `Watcher.head` and the events of a reply. Writes the reply if that is possible
+without blocking, and returns whether it did."""
 
 
 @dataclass(slots=True)
 class Reply:
     revision: int
-    """For the header."""
+    """The revision for the response header."""
     parts: list[bytes]
     """Serialized parts of the message, without its header."""
     size_bytes: int
@@ -70,18 +71,16 @@ class WatchStream:
         merged_bytes_max: int,
         write_nowait: WriteNowait,
     ) -> None:
-        """Create an empty stream. `when_room` is called when there is room for replies again.
-        `merged_bytes_max` limits the size of a reply that further events join. With `write_nowait`, events
-        bypass an empty send buffer."""
+        """`when_room` is called when the send buffer has space again. `merged_bytes_max` limits the size of a
+        merged reply. `write_nowait` lets events bypass an empty send buffer."""
         self.watchers: dict[int, Watcher] = {}
-        """By id."""
         self.parked: dict[Watcher, None] = {}
-        """Unsynced watches that wait for room in the send buffer."""
+        """Unsynced watches waiting for space in the send buffer."""
         self._all_waiting = waiting
         self._when_room = when_room
         self._replies: deque[Reply] = deque()
         self._mergeable: dict[bytes, Reply] = {}
-        """By `Watcher.head`, the last queued reply of a watch, if further events may join it."""
+        """Each watch's last queued reply, if more events may be merged into it. Keyed by `Watcher.head`."""
         self._merged_bytes_max = merged_bytes_max
         self._waiting_bytes = 0
         self._write_nowait = write_nowait
@@ -96,7 +95,7 @@ class WatchStream:
         self._compacted_ids: dict[int, bool] = {}
 
     def free_id(self) -> int:
-        """Return an id for a watch whose client has chosen none."""
+        """Allocate an id for a watch whose client did not choose one."""
         while self._next_id in self.watchers:
             self._next_id += 1
         self._next_id += 1
@@ -114,7 +113,6 @@ class WatchStream:
 
     @property
     def has_room(self) -> bool:
-        """Whether the send buffer has room for another reply."""
         if not self._replies:
             return True
         all_bytes = self._all_waiting.size_bytes
@@ -128,7 +126,6 @@ class WatchStream:
         self._add(Reply(revision, [message.SerializeToString()], REPLY_BYTES))
 
     def send_events(self, watcher: Watcher, parts: Iterable[Part]) -> None:
-        """Send events to one watch."""
         watcher.had_events = True
         for part in parts:
             if self._mergeable and self._merge(watcher, part):
@@ -177,8 +174,7 @@ class WatchStream:
         self._has_reply.set()
 
     async def wait_for_reply(self) -> None:
-        """Wait until there is a reply, after all that were taken have been written. Raises the error that was
-        passed to `fail`."""
+        """Wait for a reply, once all taken replies are written. Raises the error passed to `fail`."""
         while not self._replies:
             if self._failure is not None:
                 raise self._failure

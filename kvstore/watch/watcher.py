@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @cache
 def _shared(form: Hashable) -> Hashable:
-    """Return one object for all equal forms, of which there are a few dozen."""
+    """Intern a form. There are only a few dozen distinct ones."""
     return form
 
 
@@ -58,7 +58,7 @@ class Watcher:
         self.stream = stream
         self.id = id_
         self.head = WatchResponse(watch_id=id_).SerializeToString()
-        """The beginning of its replies."""
+        """The serialized prefix of every reply to this watch."""
         self.span = span
         self.next_revision = next_revision
         """The next revision to send. The client has all changes below it, or does not want them."""
@@ -72,9 +72,9 @@ class Watcher:
         self.wants_progress = wants_progress
         """Whether the client wants periodic progress notifications (etcd: progress_notify)."""
         self.hidden_prefixes = hidden_prefixes
-        """The prefixes of keys whose events its user may not see."""
+        """Prefixes of keys whose events the watch's user may not see."""
         self.form = _shared((wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes))
-        """Equal for watches that get the same replies from the same events."""
+        """The watch's encoding options. Watches with equal forms get the same replies for the same events."""
         self.had_events = False
         """Whether it was sent an event since the last round of progress notifications."""
         self.is_open = True
@@ -100,8 +100,8 @@ class WatcherGroup:
 class WatcherIndex:
     """A set of watches, indexed by key. Iteration is in insertion order.
 
-    Nearly all watches name a key or a prefix. Those are found by a few lookups, however many there are. Other
-    ranges are compared one by one: each range once, however many watches have it.
+    Nearly all watches name a key or a prefix. Those are found with a few lookups, regardless of their number.
+    Other ranges are checked linearly, once per distinct range.
     """
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class WatcherIndex:
         self._by_prefix: dict[bytes, WatcherGroup] = {}
         self._by_range: dict[Span, WatcherGroup] = {}
         self._prefix_sizes: dict[int, int] = {}
-        """How many different prefixes there are of each length."""
+        """Number of distinct prefixes of each length."""
 
     def __contains__(self, watcher: Watcher) -> bool:
         return watcher in self.all
@@ -144,11 +144,11 @@ class WatcherIndex:
 
     def matching(self, key: bytes) -> list[WatcherGroup]:
         """Return the groups of watches that match `key`."""
-        found = [self._by_key[key]] if key in self._by_key else []
+        groups = [self._by_key[key]] if key in self._by_key else []
         for size in self._prefix_sizes:
             if size <= len(key) and (matched := self._by_prefix.get(key[:size])) is not None:
-                found.append(matched)
+                groups.append(matched)
         for span, matched in self._by_range.items():
             if span.key <= key and (not span.end or key < span.end):
-                found.append(matched)
-        return found
+                groups.append(matched)
+        return groups

@@ -52,13 +52,13 @@ DEPTH_MAX: Final = 64
 """Every branch has at least two children, so no real tree is this deep."""
 
 ENTRY_BYTES_MAX: Final = 61 * 1024 * 1024
-"""A key and its value. The largest request that a member can be configured for has 60 MiB."""
+"""Limit for a key plus its value. The configurable request size is at most 60 MiB."""
 
 PAGE_BYTES: Final = 4096
 
 NODE_PAGES: Final = 8
-"""With one page for each node, values of a few kilobytes would waste half of the file, and so of etcd's
-quota. bbolt splits a larger node when it first changes it."""
+"""With one page per node, values of a few kilobytes would waste half of the file, and of etcd's quota. bbolt
+splits a larger node on its first modification."""
 
 _CHILDREN_MIN: Final = 2
 """bbolt panics when it rebalances the only child of a branch."""
@@ -102,7 +102,7 @@ class Entry(NamedTuple):
     key: bytes
     value: bytes
     offset: int
-    """Where the value is in the file."""
+    """File offset of the value."""
     is_bucket: bool
 
 
@@ -116,10 +116,10 @@ class _Node(NamedTuple):
 
 
 class BoltReader:
-    """Reads a database that may be damaged. All methods raise SnapshotUnusable and OSError.
+    """Reads a database that may be corrupt. All methods raise SnapshotUnusable and OSError.
 
     Every number from the file is checked before it is used, so the work is linear in the size of the file,
-    whatever it holds. The file is not mapped, and only one entry is in memory at a time.
+    regardless of its contents. The file is not mapped, and only one entry is in memory at a time.
     """
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
@@ -132,12 +132,12 @@ class BoltReader:
             raise SnapshotDamaged(size_bytes, f"it is truncated: its pages need {self.used_bytes} bytes")
 
     def buckets(self) -> Iterator[tuple[bytes, Iterator[Entry]]]:
-        """Yield the name of each bucket, with its entries in the order of their keys."""
+        """Yield the name of each bucket, with its entries in key order."""
         for entry in self._entries(self._page(self._meta.root_page, 0)):
             yield entry.key, self._entries(self._root_of(entry))
 
     def bucket(self, name: bytes) -> Iterator[Entry] | None:
-        """Return the entries of a bucket in the order of their keys; None if there is no such bucket."""
+        """Return a bucket's entries in key order, or None if it does not exist."""
         return next((entries for each, entries in self.buckets() if each == name), None)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
@@ -174,7 +174,7 @@ class BoltReader:
         raise SnapshotDamaged(bucket.offset, "a bucket is invalid")
 
     def _page(self, number: int, referrer: int) -> _Node:
-        """Read the header of a page. `referrer`: the offset of what points to this page."""
+        """Read a page header. `referrer`: the file offset of the reference to this page."""
         if not META_PAGES <= number < self._meta.pages:
             raise SnapshotDamaged(referrer, f"it points to page {number}, which does not exist")
         start = number * self._meta.page_bytes
@@ -219,7 +219,7 @@ class BoltReader:
         element = leaf.start + PAGE_HEADER.size
         end = element + leaf.elements * ELEMENT_BYTES
         for flags, position, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(self._elements(leaf)):
-            # bbolt leaves no gaps. Insisting on that detects most changes of a size or of the count.
+            # bbolt leaves no gaps. Enforcing that detects most corrupt sizes and counts.
             start, end = end, end + key_bytes + value_bytes
             if element + position != start or end > leaf.end:
                 raise SnapshotDamaged(element, "an entry does not fit its page")
@@ -260,11 +260,11 @@ class BoltWriter:
         self._node_bytes = node_pages * page_bytes
         self._pages = META_PAGES
         self.root_pages: dict[bytes, int] = {}
-        """The buckets that have been added."""
+        """Root page of each bucket added so far."""
         file.seek(self._pages * page_bytes)
 
     def add_bucket(self, name: bytes, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """Write a bucket. Its `entries` must be in strictly ascending order of their keys."""
+        """Write a bucket. `entries` must be in strictly ascending key order."""
         self.root_pages[name] = self._tree(LEAF_PAGE, (_Element(*entry) for entry in entries))
 
     def finish(self) -> int:
@@ -290,7 +290,7 @@ class BoltWriter:
         return first[0].child_page if len(first) == 1 else self._tree(BRANCH_PAGE, chain(first, nodes))
 
     def _groups(self, elements: Iterator[_Element], count_min: int) -> Iterator[list[_Element]]:
-        """Split `elements` into nodes, of which none has fewer than `count_min` unless it is the only one."""
+        """Split `elements` into nodes of at least `count_min` each, unless there is only one node."""
         full: list[_Element] = []
         group: list[_Element] = []
         size_bytes = PAGE_HEADER.size

@@ -40,14 +40,14 @@ class Exported(NamedTuple):
     compact_revision: int
     size_bytes: int
     digest: bytes
-    """SHA-256, as at the end of the file."""
+    """The SHA-256 at the end of the file."""
     warnings: tuple[str, ...]
 
 
 def export(reader: SnapshotReader, file: BinaryIO, on_progress: OnProgress = no_progress) -> Exported:
     """Write the backup of `reader` to the empty `file`, which must be readable too.
 
-    Raises SnapshotUnusable and OSError. Then `file` must be discarded.
+    Raises SnapshotUnusable and OSError. After an error, discard `file`.
     """
     header = reader.header
     header.check_state_format()
@@ -74,7 +74,7 @@ def export(reader: SnapshotReader, file: BinaryIO, on_progress: OnProgress = no_
 
 
 class _Events:
-    """Converts events in the order of their revisions, and notes gaps and sizes."""
+    """Converts events in revision order, and tracks revision gaps and the largest event."""
 
     def __init__(self, compact_revision: int) -> None:
         self.compact_revision = compact_revision
@@ -105,8 +105,8 @@ class _Events:
 
 
 def _checked_records(reader: SnapshotReader, on_progress: OnProgress) -> Iterator[Record]:
-    """Yield the backup's records, and validate them. etcd derives the keys from the events. So the two must
-    agree, which the backup of an unrepaired state may not (kvstore.storage.migrations)."""
+    """Yield and validate the backup's records. etcd derives the keys from the events, so the two must agree.
+    They may disagree in a backup of an unrepaired state (kvstore.storage.migrations)."""
     checks = RecordChecks()
     try:
         for shared, records in reader.split_chunks():

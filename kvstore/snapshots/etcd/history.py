@@ -1,12 +1,12 @@
 """Sorts etcd's history by key, and drops the versions that its compaction supersedes.
 
-etcd stores changes only in the order of their revisions, and builds its index by key in memory. Here that
-index is a temporary SQLite database, which spills to an unlinked file in TMPDIR. It holds no values, only
-their places in the snapshot.
+etcd stores changes only in revision order, and builds its index by key in memory. Here that index is a
+temporary SQLite database, which spills to an unlinked file in TMPDIR. It holds no values, only their offsets
+in the snapshot.
 
 A snapshot may have been taken in the middle of a compaction, and recent releases keep the deletes of the
-compact revision. Our sweep could finish neither, since it expects the predecessor of every change that it
-visits (kvstore.mvcc.compaction). So the result is that of a finished sweep.
+compact revision. The sweep could handle neither case, since it expects the predecessor of every change that
+it visits (kvstore.mvcc.compaction). The output therefore matches a finished sweep.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.snapshots.backup import SnapshotDamaged
 from kvstore.snapshots.progress import OnProgress
 
 CACHE_KIB: Final = 16 * 1024
-"""SQLite's page cache. A sort takes as much again."""
+"""SQLite's page cache. A sort needs the same amount again."""
 
 _COLUMNS: Final = "key, main, sub, version, lease, offset, size_bytes"
 
@@ -36,7 +36,7 @@ class Change(NamedTuple):
     lease: int
     offset: int
     size_bytes: int
-    """Where its KeyValue is in the snapshot."""
+    """Location of the KeyValue in the snapshot."""
 
 
 _NO_CHANGE: Final = Change(b"", 0, 0, 0, 0, 0, 0)
@@ -62,8 +62,8 @@ class History:
     def load(
         self, changes: Iterable[Change], leases: Iterable[int], compact_revision: int, on_progress: OnProgress
     ) -> None:
-        """Index the changes, and drop the superseded ones. Raises SnapshotDamaged if the versions of a key do
-        not follow each other."""
+        """Index the changes, and drop the superseded ones. Raises SnapshotDamaged if the versions of a key
+        are not consecutive."""
         self._db.executemany("INSERT INTO leases VALUES (?)", ((lease,) for lease in leases))
         count = self._db.executemany("INSERT INTO found VALUES (?, ?, ?, ?, ?, ?, ?)", changes).rowcount
 
@@ -87,7 +87,7 @@ class History:
         return self._changes("retained WHERE is_live ORDER BY rowid")
 
     def leased(self) -> Iterator[Change]:
-        """Yield those of `live` whose lease exists, by the bytes of the lease's id and then by key."""
+        """Yield the `live` puts whose lease exists, ordered by packed lease id and then by key."""
         return self._changes("retained WHERE is_live AND lease IN leases ORDER BY lease < 0, lease, key")
 
     def deletes(self, revision: int) -> Iterator[Change]:
@@ -98,8 +98,7 @@ class History:
         return int(self._db.execute("SELECT count(*) FROM retained WHERE is_live").fetchone()[0])
 
     def has_all_changes_of(self, revision: int) -> bool:
-        """Return whether each change that the compact revision is known to have had is retained, or among
-        its `deletes`."""
+        """Return whether every known change of the compact revision is retained or listed by `deletes`."""
         query = """SELECT (SELECT count(*) FROM retained WHERE main = ?1)
                         + (SELECT count(*) FROM found WHERE main = ?1 AND version = 0)
                         = (SELECT max(sub) + 1 FROM found WHERE main = ?1)"""

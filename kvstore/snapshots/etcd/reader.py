@@ -1,9 +1,10 @@
 """Presents a snapshot of etcd as the records of a backup, so that it is verified and restored like one.
 
-The records depend only on the file. They must: the members of a restored cluster compare just its hash.
+The records depend only on the file. This is required because members of a restored cluster compare only the
+file's hash.
 
 Keys, history, leases, users and roles are converted. Each lease starts with its full TTL, as it does in etcd
-after an election. Members and alarms are left out, as they are from our own backups.
+after an election. Members and alarms are left out, as they are from quorumlog backups.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from kvstore.snapshots.progress import OnProgress
 from kvstore.storage.database import FIRST_REVISION
 
 SETTINGS_MAX: Final = 64
-"""How many entries of a bucket of settings or alarms are read. etcd has fewer than ten."""
+"""Maximum entries read from a settings or alarm bucket. etcd has fewer than ten."""
 
 _NO_HASH: Final = (
     "it is a database of etcd without the SHA-256 of a snapshot. If it is the file member/snap/db of a "
@@ -133,7 +134,7 @@ class EtcdReader:
     # -- reading and checking etcd's buckets -----------------------------------------------------------------
 
     def _verified_digest(self, file: BinaryIO, skip_hash_check: bool) -> bytes:
-        hash_bytes = self._size_bytes % SECTOR_BYTES  # etcd's own test
+        hash_bytes = self._size_bytes % SECTOR_BYTES  # the same check as etcd's
         end = self._size_bytes - hash_bytes
         if hash_bytes not in (0, DIGEST_BYTES):
             raise SnapshotDamaged(end, "it is truncated, or there is extra data after its end")
@@ -147,7 +148,8 @@ class EtcdReader:
         return digest
 
     def _check_version(self, version: Entry | None) -> None:
-        """A later 3.x is read if it holds nothing unknown. etcd leaves the entry empty while it upgrades."""
+        """Check the storage version. Later 3.x versions are accepted if they hold nothing unknown. etcd
+        leaves the entry empty during an upgrade."""
         if version is None or not version.value:
             return
         what = f"the storage version {schema.quoted(version.value)}"
@@ -185,7 +187,7 @@ class EtcdReader:
             )
 
     def _changes(self) -> Iterator[Change]:
-        """Yield the history in the order of revisions, and note the last one."""
+        """Yield the history in revision order, and track the last revision."""
         read_bytes, last = 0, (0, 0)
         for revision_key, value, offset, _ in self._bucket(schema.KEY):
             read_bytes += len(revision_key) + len(value)

@@ -35,7 +35,7 @@ from kvstore.snapshots.etcd.bolt import Entry
 from kvstore.snapshots.progress import OnProgress
 
 NEWEST_MINOR: Final = 7
-"""etcd 3.7 is the newest release whose schema this is known to be."""
+"""The schema is known to be valid up to etcd 3.7."""
 
 KEY: Final = b"key"
 META: Final = b"meta"
@@ -64,14 +64,14 @@ SETTINGS: Final = {
     ),
     AUTH: (AUTH_ENABLED, AUTH_REVISION),
 }
-"""The keys of the two buckets of settings."""
+"""Known keys of the two settings buckets."""
 
 NUMBER: Final = Struct(">Q")
 DELETE_MARK: Final = b"t"
 
 _REVISION: Final = Struct(">QcQ")
 _NUMBER_LIMIT: Final = 2**62
-"""No counter gets this far, and one near the end of its range would overflow in the new cluster."""
+"""No real counter gets this high, and a value near the int64 limit would overflow in the new cluster."""
 _BLOCK_BYTES: Final = 1024 * 1024
 
 M = TypeVar("M", bound=Message)
@@ -121,7 +121,7 @@ def check_fields(message: Message, offset: int) -> None:
 
 
 def unknown(what: str) -> SnapshotVersionUnknown:
-    """Return the refusal of a snapshot that has more than this schema."""
+    """Return the error for a snapshot with contents outside this schema."""
     return SnapshotVersionUnknown(
         f"it cannot be read whole: {what} is unknown to this program, which reads snapshots of etcd 3.4 to "
         f"3.{NEWEST_MINOR}. Use a newer quorumlog, or save the snapshot with one of these releases"
@@ -129,7 +129,7 @@ def unknown(what: str) -> SnapshotVersionUnknown:
 
 
 def quoted(name: bytes) -> str:
-    """Return the start of a name from the file, for a message."""
+    """Quote a truncated name from the file for an error message."""
     return repr(name[:40].decode(errors="replace"))
 
 

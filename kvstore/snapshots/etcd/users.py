@@ -1,7 +1,7 @@
-"""Converts users and roles between etcd's buckets and our one record. The bcrypt hashes work in both.
+"""Converts users and roles between etcd's buckets and the store's auth record. bcrypt hashes work in both.
 
-etcd accepts some things that our record must not hold. What grants nothing there is left out, and what we
-cannot honour is refused. So nobody gains access by a conversion.
+etcd accepts some entries that the auth record must not hold. Entries that grant nothing are dropped, and
+unsupported entries are rejected, so a conversion never grants additional access.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Warn: TypeAlias = Callable[[str], None]
 def from_etcd(
     settings: dict[bytes, Entry], users: Iterable[Entry], roles: Iterable[Entry], warn: Warn
 ) -> AuthState:
-    """Return the state in etcd's three buckets. Raises SnapshotUnusable."""
+    """Build the auth state from etcd's three auth buckets. Raises SnapshotUnusable."""
     enabled = settings.get(schema.AUTH_ENABLED)
     if enabled and enabled.value not in (b"\x00", b"\x01"):
         raise SnapshotDamaged(enabled.offset, "it does not say whether authentication is enabled")
@@ -74,17 +74,17 @@ def _etcd_user(user: User) -> auth_pb2.User:
 
 
 def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) -> User:
-    found = schema.parse(auth_pb2.User, entry.value, entry.offset)
-    schema.check_fields(found.options, entry.offset)
-    name = _name(entry, found.name)
-    password_hash = b"" if found.options.no_password else found.password
+    user = schema.parse(auth_pb2.User, entry.value, entry.offset)
+    schema.check_fields(user.options, entry.offset)
+    name = _name(entry, user.name)
+    password_hash = b"" if user.options.no_password else user.password
     if password_hash and not is_valid_hash(password_hash):
         raise SnapshotUnusable(
             f"the password of the user {name!r} is not a bcrypt hash with a cost of 4 to 14. Lower etcd's "
             "--bcrypt-cost, set the password again, and save a new snapshot"
         )
-    roles = sorted({role for role in found.roles if role in known_roles})
-    if len(roles) < len(set(found.roles)):
+    roles = sorted({role for role in user.roles if role in known_roles})
+    if len(roles) < len(set(user.roles)):
         warn(f"the user {name!r} has a role that does not exist, which is left out")
     return User(name=name, password_hash=password_hash, password_revision=revision, roles=roles)
 
@@ -92,12 +92,12 @@ def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) 
 def _role(entry: Entry, warn: Warn) -> Role:
     """Convert a role from etcd. etcd may have several permissions for the same keys, and grants their
     union."""
-    found = schema.parse(auth_pb2.Role, entry.value, entry.offset)
-    for each in found.keyPermission:
+    role = schema.parse(auth_pb2.Role, entry.value, entry.offset)
+    for each in role.keyPermission:
         schema.check_fields(each, entry.offset)
-    name = _name(entry, found.name)
-    effective = list(filter(_grants_something, found.keyPermission))
-    if len(effective) < len(found.keyPermission):
+    name = _name(entry, role.name)
+    effective = list(filter(_grants_something, role.keyPermission))
+    if len(effective) < len(role.keyPermission):
         warn(f"the role {name!r} has a permission that grants nothing, which is left out")
     granted: dict[tuple[bytes, bytes], Permission.Type] = {}
     for each in effective:
@@ -110,7 +110,7 @@ def _role(entry: Entry, warn: Warn) -> Role:
 
 
 def _grants_something(permission: Permission) -> bool:
-    """Whether a permission covers any key. To etcd, an empty key lies above all others."""
+    """Whether a permission covers any key. In etcd, an empty key sorts above all others."""
     has_keys = bool(permission.key) and not request_span(permission.key, permission.range_end).is_empty
     return has_keys and permission.permType in Permission.Type.values()
 
@@ -128,7 +128,7 @@ def _name(entry: Entry, name: bytes) -> str:
 
 
 def _bounded(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Stop early at a bucket that is far too large. etcd's form is a few bytes longer than ours."""
+    """Yield `entries`, failing early if the bucket is far too large. etcd's encoding is slightly longer."""
     size_bytes = 0
     for entry in entries:
         size_bytes += len(entry.value)
