@@ -2,8 +2,8 @@
 
     submit -> add -> with each tick the driver calls its owner -> pop_due -> the caller gets an error
 
-Proposals, Reads, AckWaits and LeaderAcks have one of these each, and enforce their deadlines in `expire`
-(AckWaits: in `tick`).
+Proposals, Reads, AckWaits and LeaderAcks each own an instance, and enforce deadlines in `expire` (`tick` in
+AckWaits).
 
 An event loop timer for each proposal would cost more than the proposal, and nearly all of them would be
 cancelled. Here a deadline costs one append to a list, and nothing to cancel: the owner checks whether the
@@ -20,9 +20,8 @@ T = TypeVar("T")
 
 
 class Deadlines(Generic[T]):
-    """Items by the time when they are due, in seconds of whatever clock the caller uses.
-
-    An item is due up to one slot late, never early.
+    """Items bucketed by due time, in seconds on the caller's clock. An item expires up to one slot late,
+    never early.
     """
 
     __slots__ = ("_added", "_next_slot", "_slot_s", "_slots", "add")

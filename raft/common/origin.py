@@ -1,4 +1,4 @@
-"""The prefix of a command in the log, which says who proposed it.
+"""The prefix that identifies the proposer of a command in the log.
 
 Each command is prefixed with 16 bytes that identify its origin: the run id of the proposing process and a
 sequence number. Every node applies the command; the one with that run id finds the caller by the sequence
@@ -12,18 +12,19 @@ import struct
 from typing import Final
 
 ORIGIN: Final = struct.Struct("<QQ")
-"""Run id and sequence, before the user's command in an entry's data."""
+"""The run id and sequence number, which precede the user's command in an entry's data."""
 
 ORIGIN_BYTES: Final = ORIGIN.size
 
 VERSION_SHIFT: Final = 48
-"""The bits of the sequence field from this one on hold the command's version (JsonMachine), or 0."""
+"""Sequence bits at and above this position hold the command's version (JsonMachine), or 0."""
 SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
 VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
 SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
-"""The data of the entry from which on a JsonMachine rolls back refused commands (json_machine/switch.py).
-The previous release takes it for a command of too high a version, and stops. No state machine is given it."""
+"""The data of the entry from which a JsonMachine rolls back refused commands (json_machine/switch.py). The
+previous release reads it as a command with too high a version, and stops. It never reaches a state machine.
+"""
 
 
 def version_of(data: bytes) -> int:

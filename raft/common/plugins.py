@@ -1,7 +1,7 @@
-"""How a feature that is usually idle takes part in the driver's loop, without the driver knowing it.
+"""Hooks that let a usually idle feature run in the driver's loop without the driver depending on it.
 
-The driver calls the core, and then shows its plugins what has happened. A plugin that is not *active* costs a
-write nothing. It gets only the rare events, by which it can find out that it is needed:
+The driver calls the core, then notifies its plugins. An inactive plugin adds no cost to a write. It receives
+only the infrequent events, from which it can decide to activate itself:
 
     on_tick, after_tick, on_restored, fail_all    always
     on_ready                                      if it has `soft_state`, `membership` or `acks`
@@ -18,10 +18,10 @@ from raft.core.types import LogIndex
 
 
 class Plugin:
-    """The events of a turn in their order, and then those between turns. By default each does nothing."""
+    """The hooks of a turn in call order, followed by the hooks between turns. All default to no-ops."""
 
     is_active = True
-    """Whether it gets the frequent events too. Change it with `Plugins.set_active`."""
+    """Whether the plugin also receives the frequent events. Change it with `Plugins.set_active`."""
 
     def on_tick(self) -> None:
         """Called after each tick of the core."""
@@ -49,7 +49,7 @@ class Plugin:
 
 
 class Plugins:
-    """The plugins of one driver, which are called in the order in which they were added."""
+    """A driver's plugins, called in registration order."""
 
     def __init__(self) -> None:
         self.all: tuple[Plugin, ...] = ()

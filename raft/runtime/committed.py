@@ -1,7 +1,7 @@
-"""Lets the users of a node follow its committed commands.
+"""Streams a node's committed commands to readers.
 
-A reader is only a position in the log. It has no queue, and does not hold up compaction. It never passes the
-applied index, so what it has read cannot be replaced by another leader.
+A reader is just a log position: it has no queue and does not block compaction. It never passes the applied
+index, so a new leader cannot overwrite entries that it has read.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raft.core.view import RaftView
 from raft.runtime.state_machine import Command
 
 READ_BYTES_MAX: Final = 128 * 1024
-"""How much a reader takes from the log before it yields to the event loop."""
+"""Bytes that a reader takes from the log before yielding to the event loop."""
 
 
 class CommittedCommands:
@@ -31,7 +31,7 @@ class CommittedCommands:
         self.is_awaited = False
 
     def notify(self) -> None:
-        """Wake the readers: more was applied, or the node no longer serves."""
+        """Wake the readers after entries were applied or the node stopped serving."""
         self.is_awaited = False
         self._changed.set()
         self._changed.clear()
@@ -41,7 +41,7 @@ class CommittedCommands:
     ) -> AsyncIterator[Command]:
         core, log = self._core, self._core.log
         while through is None or after < through:
-            # Also before an error, so that a reader that retries at once cannot block the event loop.
+            # Yield even before raising, so that a tight retry loop cannot block the event loop.
             await asyncio.sleep(0)
             check_serving()
             is_compacted = after + 1 < log.first_index

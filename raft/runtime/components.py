@@ -1,5 +1,4 @@
-"""Creates the components of a running node around its open parts (parts.py), and connects them to the
-driver."""
+"""Builds a node's components from its opened parts (parts.py) and wires them to the driver."""
 
 from __future__ import annotations
 
@@ -79,7 +78,7 @@ class Components:
                 self.plugins.add(plugin)
         self.plugins.add(self.compaction)
 
-    # The callers
+    # Pending calls
 
     def wait_applied(self, index: LogIndex) -> asyncio.Future[None]:
         if self.snapshots is not None and self.snapshots.is_lost:
@@ -95,8 +94,8 @@ class Components:
         )
 
     def fail_all(self, fault: BaseException | None) -> None:
-        """Fail every pending call after this node has stopped, with an error that says what is known of its
-        outcome. If a `fault` stopped the node, it becomes the cause of these errors."""
+        """Fail every pending call after the node has stopped. Each error reports what is known about the
+        call's outcome, and has `fault`, if any, as its cause."""
         self.proposals.fail_all(fault)
         for plugin in self.plugins.all:
             plugin.fail_all(fault)
@@ -111,8 +110,8 @@ class Components:
         self.committed.notify()
 
     def _why_leaderless(self) -> str:
-        """Return a suffix for the errors of calls that have timed out: what is wrong with this member's
-        state, or which members it is not connected to, and why."""
+        """Return a suffix for timeout errors that describes this member's state problem or its unreachable
+        peers."""
         transport = self.parts.transport
         if self.parts.core.view.leader and (problem := self.state_check.problem):
             return f": {problem}"

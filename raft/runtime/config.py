@@ -21,14 +21,14 @@ from raft.transport.options import TransportOptions
 MIB = 1024 * 1024
 
 _ANY_ID = 1
-"""Stands for an id that only the data directory knows, while the other settings are checked."""
+"""Placeholder during validation for an id that is stored only in the data directory."""
 
 TARGET_VOTERS_MIN = 3
 """Fewer voters cannot commit the removal of a dead one."""
 
 LOG_STALL_TICKS_MIN = 4
-"""Twice the number of ticks that the core gets after a process pause, so that a write which completed during
-the pause is noticed before it counts as a stall."""
+"""Twice the number of ticks delivered after a process pause, so that a write that completed during the pause
+is not mistaken for a stall."""
 
 _AT_LEAST_ONE = (
     "proposals_waiting_max",
@@ -248,8 +248,7 @@ class NodeConfig:
 
     @property
     def log_stall_ticks(self) -> int:
-        """How long a log write may take before it counts as a stall: an election timeout, but at least
-        LOG_STALL_TICKS_MIN."""
+        """The ticks after which a log write counts as stalled."""
         return max(self.election_timeout_ticks, LOG_STALL_TICKS_MIN)
 
     @property

@@ -1,8 +1,8 @@
 """Factories for a node's core, its log and its random numbers, which the simulator replaces.
 
-With `make_worker`, `directory` and `transport` of Node.start a caller can replace threads, disk and network.
-These factories replace the rest. So the simulator can run a real node without threads, real time or real
-randomness, and watch what passes between its parts.
+The `make_worker`, `directory` and `transport` arguments of Node.start replace threads, disk and network.
+These factories replace the rest, so the simulator can run a real node deterministically and observe the calls
+between its parts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raft.storage.record import Identity
 from raft.storage.recovery import open_log
 
 RandomBits: TypeAlias = Callable[[int], int]
-"""random_bits(n): a number of n random bits."""
+"""Returns an integer with the given number of random bits."""
 
 
 class MakeRaft(Protocol):

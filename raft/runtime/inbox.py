@@ -1,4 +1,4 @@
-"""Step 1 of the driver's turn: gives the core what has arrived since the last one, in this order.
+"""Step 1 of the driver's turn: feeds the core the input received since the last turn, in this order.
 
 messages                       as many as fit into the turn's time budget
 refused connections, ticks     after the messages. Otherwise a leader whose heartbeat is still queued
@@ -20,7 +20,7 @@ from raft.runtime.state_check import STATE_MESSAGES
 
 
 class Inbox:
-    """The input of the next turn. Whoever adds to it wakes the driver."""
+    """Input for the next turn. Callers that add to it must wake the driver."""
 
     def __init__(self, components: Components) -> None:
         self._loop = asyncio.get_running_loop()
@@ -37,13 +37,13 @@ class Inbox:
         self._are_ticks_overdue = False
 
     def add_ticks(self, count: int) -> None:
-        """Queue ticks. If earlier ones are still queued, a steady stream of messages has starved them. These
-        then replace them, and wait for only one more budget of messages."""
+        """Queue ticks. Any ticks still queued were starved by a steady stream of messages. The new ticks
+        replace them, and are delivered after at most one more time budget of messages."""
         self._are_ticks_overdue = self._ticks_due > 0
         self._ticks_due = count
 
     def feed(self, *, takes_proposals: bool) -> None:
-        """Give the core everything that may go now. Messages beyond the budget stay in `messages`."""
+        """Feed the core all eligible input. Messages beyond the time budget stay in `messages`."""
         if self.messages:
             self._feed_messages()
         while self.refused and not self.messages:
@@ -93,8 +93,7 @@ class Inbox:
         self._ticks_due, self._are_ticks_overdue = 0, False
 
     def _feed_proposals(self) -> None:
-        """Give the core this node's proposals, unless they wait to share a round with those of other members
-        (shared_rounds.py)."""
+        """Feed local proposals to the core, unless they are waiting for a shared round (shared_rounds.py)."""
         delay_s = self._proposals.max_batch_delay_s
         if self._rounds.present or (delay_s and self._is_leader):
             self._rounds.add_member(self._core.view.node_id, delay_s)
@@ -103,8 +102,8 @@ class Inbox:
         self._proposals.feed()  # calls `Driver.propose` for each batch
 
     def _try_begin_round(self) -> bool:
-        """Give the core the proposals that other members have forwarded for a shared round. Return False
-        instead if the round still waits for a member."""
+        """Feed the core the proposals forwarded for a shared round. Return False if the round is still
+        waiting for a member."""
         if self._is_leader and self._rounds.is_waiting:
             return False
         for batch in self._rounds.begin():

@@ -7,11 +7,11 @@ import re
 from typing import Any, Final, TypeAlias
 
 CommandData: TypeAlias = bytes | list[Any] | tuple[Any, ...] | dict[str, Any]
-"""What can be proposed. All but bytes becomes JSON."""
+"""A command to propose. Anything but bytes is encoded as JSON."""
 
 COMMAND_DEPTH_MAX: Final = 100
-"""How deep the lists and dicts of a command may be nested. Python's own limit depends on where a command is
-read, so one member could apply what another cannot."""
+"""Maximum nesting depth of a command. Python's own limit depends on the call stack, so one member could apply
+a command that another cannot decode."""
 
 _TOO_DEEP: Final = f"the command is nested deeper than {COMMAND_DEPTH_MAX} levels"
 _STRING_OR_BRACKET: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[][{}]', re.DOTALL)
@@ -38,8 +38,8 @@ def decode_command(data: bytes) -> Any:
     if _is_too_deep(data):
         raise ValueError(_TOO_DEEP)
     try:
-        # Only as UTF-8. In UTF-16, which `json` also accepts, quotes are encoded differently, and the depth
-        # check would be wrong. The codec utf-8-sig is imported on first use, which needs a file descriptor.
+        # Accept only UTF-8. `json` also accepts UTF-16, whose quotes would defeat the depth check. Avoid the
+        # utf-8-sig codec: it is imported on first use, which needs a file descriptor.
         return json.loads(data.decode().removeprefix("\ufeff"))
     except ValueError:
         raise ValueError("the command is not JSON") from None

@@ -1,4 +1,4 @@
-"""The entries of the log, decoded for tools that show them to people."""
+"""Log entries, decoded for display by tools."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raft.core.types import EntryKind, LogIndex, Membership, Term
 
 
 class LogEntry(NamedTuple):
-    """One entry of a log, which need not be committed."""
+    """A log entry, which may be uncommitted."""
 
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term

@@ -4,18 +4,18 @@
                                                 |
                                                 '--the same job takes `exit_ticks`--> the node stops
 
-A job is a write of the log, or one step of a flush of the state while committed entries wait for that flush.
-Only the state machine can tell a slow flush from a hung one, so flushes count only if it reports their
-progress (`blocking_flush_progress` in state_machine.py). No other reason for applying nothing is a stall.
+A job is a log write, or one step of a state flush that blocks committed entries. Only the state machine can
+distinguish a slow flush from a hung one, so flushes count only if it reports their progress
+(`blocking_flush_progress` in state_machine.py). Other delays in applying are not stalls.
 
-A leader whose disk hangs keeps sending heartbeats, so nobody would replace it (etcd #15247, known
-bug 31). Here the core is notified after an election timeout, and transfers leadership. After a longer limit
-the process exits: everyone notices a process that is gone, and hardly anyone one that is slow (CockroachDB:
-after 20 s).
+A leader with a hung disk keeps sending heartbeats, so it would never be replaced (etcd #15247, known bug 31).
+The detector notifies the core after an election timeout, and the core transfers leadership. After a longer
+limit the process exits, because a dead process is easier to detect than a slow one (CockroachDB exits after
+20 s).
 
-The time of the current job is counted in ticks, not in seconds. After a pause of the whole process (SIGSTOP,
-a stalled loop) only a few ticks are delivered, and a job that returned long ago is reported before more come.
-A long queue of quick jobs is a slow disk, not a stall.
+Job duration is counted in ticks, not seconds. After a process pause (SIGSTOP, a stalled loop) only a few
+ticks are delivered, and a job that completed meanwhile is reported before more arrive. A long queue of quick
+jobs indicates a slow disk, not a stall.
 
 The detector has no persistent state. Whether the stuck job wrote its data is unknown: see LogStalled.
 """
@@ -32,13 +32,13 @@ from raft.runtime.stats import NodeStats
 logger = logging.getLogger(__name__)
 
 FLUSH_STALL_FACTOR = 5
-"""A step of a flush may take this many times `stall_ticks`, since it can be several syncs of megabytes each.
-It gets at most half of `exit_ticks`, which leaves time to hand over."""
+"""A flush step may take this many times `stall_ticks`, since it can include several multi-megabyte syncs. The
+limit is capped at half of `exit_ticks`, to leave time for a leadership transfer."""
 
 
 class LogStalled(StorageError):
-    """A write of the log or the state did not return within the limit. Fatal, and the process must exit: its
-    thread is stuck in the kernel and may yet write, so nobody else may use the files before that."""
+    """A log or state write did not return within the limit. The process must exit: the writing thread is
+    stuck in the kernel and may still write, so the files are unsafe to reuse until then."""
 
     _part = "log"
 
@@ -68,9 +68,9 @@ class _JobTimer:
 
 
 class StallDetector:
-    """Counts how long the disk's current jobs take. Owned by the driver; all methods on the loop's thread.
-    `path` is named in error messages. `stall_changed(is_stalled)` is called when a stall begins and ends,
-    `failed` once, with LogStalled."""
+    """Times the current disk jobs. Owned by the driver, and used only on the event loop's thread. `path`
+    appears in error messages. `stall_changed(is_stalled)` is called when a stall begins or ends. `failed` is
+    called once, with LogStalled."""
 
     def __init__(
         self,
@@ -94,8 +94,8 @@ class StallDetector:
         self.is_stalled = False
 
     def tick(self, ticks: int, job: int, flush_progress: object = None) -> None:
-        """Count `ticks`. `job`: the number of the log's running job; 0 if there is none. `flush_progress`:
-        see `Applier.blocking_flush_progress`."""
+        """Advance by `ticks`. `job` is the number of the running log job, or 0. For `flush_progress`, see
+        `Applier.blocking_flush_progress`."""
         before = max(self._log.ticks, self._state.ticks)
         self._log.tick(ticks, job or None)
         self._state.tick(ticks, flush_progress)

@@ -1,8 +1,9 @@
 """Reads and replays the log of a stopped member, for disaster recovery.
 
-A member applies only what it knows to be committed. That is not enough once a majority is permanently lost:
-the rest of the log may have been committed, and acknowledged, without this member learning of it. So
-`replay_log` applies everything. The result no longer fits the old cluster, but can seed a new one.
+A member applies only entries that it knows are committed. That is not enough after the permanent loss of a
+majority: the rest of the log may have been committed and acknowledged without this member's knowledge.
+`replay_log` therefore applies everything. The result is inconsistent with the old cluster, but can seed a new
+one.
 """
 
 from __future__ import annotations
@@ -28,14 +29,13 @@ class LoggedCommand(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term
     command: bytes | None
-    """As it was given to `propose`. None for the library's internal entries."""
+    """The command as passed to `propose`, or None for the library's internal entries."""
 
 
 def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[LoggedCommand]:
-    """Yield the entries of a log as it is now, in order, that come after `after`; what was replaced or
-    dropped is left out.
+    """Yield the log entries after index `after`, in order, skipping overwritten and dropped entries.
 
-    Not all of them need be committed: `found.hard_state` says what the member knew of that. Raises OSError,
+    Entries may be uncommitted; `found.hard_state` has the member's last known commit index. Raises OSError,
     and ValueError if the log cannot be scanned completely.
     """
     for entry in _entries(found, after):
@@ -67,10 +67,10 @@ class ReplayedLog(NamedTuple):
     last_index: LogIndex
     """The index of the last entry in the state."""
     last_term: Term
-    """The term of that entry; 0 if the log does not have it. Of several members the one with the highest term
-    has the latest log, and among these the longest."""
+    """The term of that entry, or 0 if the log lacks it. Among several members, the most up-to-date log has
+    the highest last term, and then the highest last index."""
     committed_index: LogIndex
-    """The last one that the member knew to be committed."""
+    """The highest index that the member knew to be committed."""
     has_lost_data: bool = False
     """The log has lost a tail that was once durable: more may have been acknowledged."""
 
@@ -81,16 +81,16 @@ class ReplayedLog(NamedTuple):
 
 
 def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: bool = False) -> ReplayedLog:
-    """Apply to `machine` whatever follows its state in the log that was found, and make it durable. Blocking.
-    `is_only_committed`: leave out what the member did not know to be committed.
+    """Apply the log entries that follow the state of `machine`, and flush it. Blocking. With
+    `is_only_committed`, skip entries that the member did not know to be committed.
 
-    `inspect_directory("data/1")` finds the log. The machine continues the flushed state: copy `data/1/state`,
-    and begin with `machine.use_directory("COPY")`.
+    `found` comes from `inspect_directory("data/1")`. To continue from the flushed state, copy `data/1/state`
+    and first call `machine.use_directory("COPY")`.
 
     No entries are applied unless the state is known to match an entry of this log. It may not if it has just
     been installed from a snapshot, or is newer than a log that has lost its tail (ADR 0014).
 
-    Raises StorageError if the log is damaged, or begins too late; OSError; what `machine` raises.
+    Raises StorageError if the log is corrupt or begins too late, OSError, and any error from `machine`.
     """
     if found.verdict in (Verdict.DAMAGED, Verdict.UNKNOWN):
         raise StorageError(found.findings[-1].text)

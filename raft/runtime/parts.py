@@ -1,7 +1,7 @@
-"""Opens the parts of a node: first the data directory with its lock and identity, then the log, the
-core, and last the network, since a member must load its term, vote and log before it answers its peers.
+"""Opens a node's parts in order: the data directory with its lock and identity, the log, the core, and the
+network. The network is last because a member must load its term, vote and log before responding to peers.
 
-They are closed in reverse order, at shutdown or when the start fails halfway.
+The parts are closed in reverse order, at shutdown or after a failed startup.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Closing:
         self._steps: list[Callable[[], Awaitable[object] | None]] = []
 
     def add(self, step: Callable[[], Awaitable[object] | None]) -> None:
-        """Add a step, which will run before all that were added earlier."""
+        """Push a step. Steps run in reverse order."""
         self._steps.append(step)
 
     async def close(self) -> None:
@@ -85,7 +85,7 @@ class Parts:
     high_water_worker: Worker
     flush_worker: Worker
     snapshot_worker: Worker
-    """To be stopped by whoever uses it."""
+    """Its user is responsible for stopping it."""
     log: LogStore
     core: RawNode
     members: Members
@@ -114,8 +114,8 @@ async def open_parts(
     application_note: bytes,
     factories: NodeFactories,
 ) -> tuple[NodeConfig, Parts]:
-    """Open everything that Node.start describes. Also return the settings, with omitted values filled in from
-    the data directory and the membership. If this raises, `closing` closes what was open."""
+    """Open everything that Node.start describes. Also return the config, with omitted values filled in from
+    the data directory and the membership. On error, the caller must close `closing`."""
     try:
         if directory is None:
             directory = startup.open_directory(config)
@@ -185,8 +185,8 @@ def _log_worker(
 
 
 def _guard_descriptors(directory: DataDirectory, closing: Closing) -> None:
-    """Hold spare descriptors, and close the lock in children that are forked while the node runs. Earlier
-    ones share it, so that a program may open the directory and then daemonize."""
+    """Reserve spare file descriptors, and close the lock in children forked while the node runs. Children
+    forked earlier share the lock, so a program can open the directory and then daemonize."""
     if isinstance(directory.disk, OsDisk):
         closing.add(hold_spares())
     if (descriptor := directory.lock_descriptor) is not None:
@@ -253,7 +253,7 @@ def _make_core(
 def _quiet_time(
     directory: DataDirectory, log: LogStore, core: RaftView, factories: NodeFactories
 ) -> QuietTime:
-    """Have the log record the time of its last append, and resume from the one recorded before."""
+    """Make the log record the time of its last append, and resume from the previously recorded time."""
     log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
     last_append_s = None if log.last_append is None else log.last_append.time_s
     return QuietTime(factories.clock_s, core, last_append_s)
@@ -314,8 +314,8 @@ def admits_peer(members: Members, directory: DataDirectory, node_id: NodeId, inc
     if known and known != incarnation:
         return False
     if node_id not in members.effective and node_id not in members.committed:
-        # A new member that is not known here yet, or a peer with a made-up id. A flood of such peers must not
-        # fill the list of remembered incarnations, or no new member could join any more.
+        # Either a new member not yet known here, or a peer with a bogus id. Do not record it: a flood of such
+        # peers would fill the incarnation list and prevent new members from joining.
         return directory.incarnations.get(node_id, incarnation) == incarnation
     try:
         directory.remember_incarnation(node_id, incarnation)

@@ -1,9 +1,9 @@
 """Stops a node: drains its requests, transfers leadership, flushes the state machine, and closes all files.
 
-A fatal error (the log cannot be written, an invariant is broken, the state machine raised) also stops the
-node: it sends and applies nothing more, and fails every pending call with an error that says whether it was
-applied. `Node.wait_stopped` raises the error, and the process should then exit. It can be restarted at any
-time; what was acknowledged is on disk. After LogStalled the process must exit, because the node does not
+A fatal error (a failed log write, a violated invariant, a state machine exception) also stops the node. It
+stops sending and applying, and fails every pending call with an error that reports whether the call was
+applied. `Node.wait_stopped` raises the error, and the process should then exit. A restart is always safe,
+because acknowledged writes are on disk. After LogStalled the process must exit, because the node does not
 release its threads, files and lock.
 """
 
@@ -39,7 +39,7 @@ class Shutdown:
         self._task: asyncio.Task[None] | None = None
         self._drain_task: asyncio.Task[None] | None = None
         self._drain_end_s = math.inf
-        """When to stop waiting for the requests in flight, if that is before `stop_drain_s`."""
+        """The drain deadline, if it is earlier than `stop_drain_s`."""
         # These run in reverse order. If a snapshot is being installed, the state machine must switch to it
         # before the final flush.
         parts.closing.add(self._final_flush)
@@ -54,7 +54,7 @@ class Shutdown:
         await asyncio.wait([self._begin_drain()])
 
     def begin(self) -> None:
-        """Begin to drain and to close. Idempotent."""
+        """Start draining and closing. Idempotent."""
         if self._task is None:
             self.has_begun = True
             self._task = self._loop.create_task(self._shut_down(), name="raft node shutdown")

@@ -31,18 +31,16 @@ logger = logging.getLogger(__name__)
 
 
 class StartupState(NamedTuple):
-    """What startup found on disk."""
-
     applied_index: LogIndex
     """Where the log is replayed from; 0 if the state is lost."""
     is_recovering: bool
-    """This member may have acknowledged what it no longer has."""
+    """Whether this member may have lost entries that it acknowledged."""
     is_state_lost: bool
     """The state must come from another member."""
 
 
 def open_directory(config: NodeConfig) -> DataDirectory:
-    """Open the data directory, and create it at the first start. Identity settings that `config` omits must
+    """Open the data directory, creating it on first startup. Identity settings that `config` omits must
     already be stored there."""
     return DataDirectory.open(
         config.data_dir,
@@ -86,7 +84,7 @@ def with_own_urls(config: NodeConfig, directory: DataDirectory, members: Members
 
 
 def moved_members(config: NodeConfig, directory: DataDirectory) -> dict[NodeId, tuple[str, ...]]:
-    """Return the URLs in the settings that differ from those stored at the first start."""
+    """Return the configured peer URLs that differ from those stored at first startup."""
     return {
         node_id: member.peer_urls
         for node_id, member in config.members.items()
@@ -95,8 +93,9 @@ def moved_members(config: NodeConfig, directory: DataDirectory) -> dict[NodeId, 
 
 
 def refuse_known_copy(directory: DataDirectory) -> None:
-    """Raise CopyOfMember if an earlier start found the directory to be a copy. Otherwise a supervisor would
-    restart it until the original is down for a moment, and it would pass for a member that has moved."""
+    """Raise CopyOfMember if an earlier run found the directory to be a copy. Otherwise a supervisor would
+    keep restarting the copy until the original is briefly down, and it would pass for a member that has
+    moved."""
     if (original := directory.original()) is not None:
         raise CopyOfMember(
             f"{directory.path} is a copy of the data directory of the member at {original}, and must not "
@@ -107,8 +106,8 @@ def refuse_known_copy(directory: DataDirectory) -> None:
 
 
 def copy_check(config: NodeConfig, directory: DataDirectory, members: Members) -> CopyCheck:
-    """Return the check of whether this process is a copy. The copy of a member without peers can harm
-    nobody, and runs as a cluster of its own."""
+    """Return the check that detects whether this process is a copy. A copy of a member without peers is
+    harmless, and runs as a separate cluster."""
 
     def configured() -> list[str]:
         own = members.effective.get(config.node_id)
@@ -125,8 +124,8 @@ def copy_check(config: NodeConfig, directory: DataDirectory, members: Members) -
 
 
 def founding_mark(directory: DataDirectory, core: RaftView) -> Callable[[], int]:
-    """Return a function for the cluster's founding mark (raft/transport/handshake.py). That returns 0 until
-    the first entry is committed here, and if it is gone both from the log and from the remembered terms."""
+    """Return a getter for the cluster's founding mark (raft/transport/handshake.py). The mark is 0 until the
+    first entry is committed locally, or if that entry is in neither the log nor the stored term history."""
     mark = 0
 
     def get() -> int:
@@ -142,9 +141,9 @@ def founding_mark(directory: DataDirectory, core: RaftView) -> Callable[[], int]
 def finish_install(directory: DataDirectory, log: LogStore, applied_index: LogIndex) -> None:
     """Complete a snapshot installation that a crash interrupted: reset the log to start after the snapshot.
 
-    The state's index says whether it was replaced. The intent record (`installing.json`) has the term, which
-    a state need not store. Nothing was applied since: entries after the snapshot are written only after the
-    log's new beginning.
+    The state's index shows whether it was replaced. The intent record (`installing.json`) supplies the term,
+    which a state need not store. Nothing can have been applied since, because entries after the snapshot are
+    written only after the log is reset.
     """
     noted = directory.installing()
     if noted is None:
@@ -194,8 +193,8 @@ def is_state_ahead(log: LogStore, applied_index: LogIndex) -> bool:
     """Whether the log of a recovering member may lack the entry that its state ends with.
 
     A log that lost its tail may be older than the state: the entry at the state's index may be missing, or
-    come from another leader and have been replaced in the part that is lost. Only what the log itself records
-    as committed is certain. If the log were taken as committed up to the state, others would be told so.
+    may be an old leader's entry that was overwritten in the lost part. Only the log's own commit index is
+    reliable. Treating the log as committed up to the state's index would spread that error to other members.
     """
     return log.lost_batch > 0 and applied_index > log.hard_state.commit_index
 

@@ -21,17 +21,17 @@ if TYPE_CHECKING:
     from raft.runtime.snapshots.snapshots import Snapshots
 
 STATE_MESSAGES = (StateRequest, StateReport)
-"""Messages about the state machine. The core never gets them."""
+"""Messages about the state machine, which bypass the core."""
 
 
 class StateCheck(Plugin):
-    """The check of an ordinary state machine, which trusts its state. It only answers other members."""
+    """The default check, which trusts the local state and only responds to other members."""
 
     is_active = False
     mismatched: Set[NodeId] = frozenset()
     """The members whose state differed from this one's when they were last compared."""
     refusal: Callable[[], Stopping] | None = None
-    """A factory for the error that calls get while this member does not serve."""
+    """Creates the error for calls while this member is not serving."""
 
     def __init__(self, parts: Parts, snapshots: Snapshots | None) -> None:
         self._parts = parts
@@ -73,5 +73,5 @@ class CheckedMachine(ABC):
 
     @abstractmethod
     def discard_initial_state(self, *, is_new: bool = True) -> None:
-        """Prepare to get another member's state unless one is saved, since this is not an initial member.
-        `is_new`: its log is empty. For the runtime only."""
+        """Prepare a joining member to fetch another member's state, unless it has a saved state. `is_new` is
+        whether its log is empty. For the runtime only."""

@@ -1,4 +1,4 @@
-"""The interface that a user of the library implements to have a state machine replicated."""
+"""The interface that applications implement to replicate a state machine."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from raft.transport.interface import SNAPSHOT_CHUNK_BYTES_MAX as SNAPSHOT_CHUNK_
 from raft.transport.interface import SNAPSHOT_POSITION_BYTES_MAX as SNAPSHOT_POSITION_BYTES_MAX
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 * 1024
-"""About how much a chunk of a snapshot should hold. A larger record gets a chunk of its own."""
+"""The target size of a snapshot chunk. A larger record gets its own chunk."""
 
 
 class _CommandFields(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index
     term: Term
     data: bytes
-    """Exactly what was given to `propose`."""
+    """The bytes passed to `propose`."""
 
 
 class Command(_CommandFields):
@@ -57,8 +57,8 @@ class StateMachine(Protocol):
 
     @property
     def applied_index(self) -> LogIndex:
-        """The index of the last entry that the state contains. A start replays the log after it, so it must
-        be stored with the state in the same atomic write (known bug 18; etcd #13766)."""
+        """The index of the last entry in the state. Startup replays the log after this index, so it must be
+        stored atomically with the state (known bug 18; etcd #13766)."""
 
     def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
         """Apply `commands` in order and bring the state to `applied_index`, atomically.
@@ -107,9 +107,9 @@ class StateMachine(Protocol):
         """Return True when so much was applied since the last flush that a restart would be slow."""
 
     def flush(self) -> LogIndex:
-        """Make the state durable, and return an applied index that is certainly durable: the log before it
-        may be compacted. That includes the state that the start has found, which a killed process may have
-        written without a sync.
+        """Make the state durable, and return an applied index known to be durable. The log before that index
+        may be compacted. This includes the state found at startup, which a killed process may have written
+        without a sync.
 
         This may block, and runs concurrently with `apply`. It is called when `flush_wanted` says so, before
         the log is compacted, and at shutdown.
@@ -123,7 +123,7 @@ class SnapshotChunk(NamedTuple):
     """One chunk of a snapshot."""
 
     data: bytes
-    """What the receiver's sink gets, at most SNAPSHOT_CHUNK_BYTES_MAX. An empty chunk only yields to the
+    """The data for the receiver's sink, at most SNAPSHOT_CHUNK_BYTES_MAX. An empty chunk only yields to the
     event loop."""
     position: bytes
     """Passing this to `SnapshotSource.chunks` resumes after this chunk. Opaque to the library. At most
@@ -162,18 +162,20 @@ class SnapshotSink(Protocol):
         """Take the next chunk. Raises ValueError if it cannot be part of a state."""
 
     def finish(self) -> None:
-        """Check the state, which is complete now, and make it durable. It is not in use yet."""
+        """Verify the complete state and make it durable, without putting it in use."""
 
     def commit(self) -> None:
-        """Make it the state that the next start finds, durably and atomically. Called after `finish`, while
-        nothing is applied or flushed; `SnapshotMachine.restore` follows, or the end of the process.
+        """Atomically and durably make this the state that the next startup finds. Called after `finish`,
+        while nothing is being applied or flushed. `SnapshotMachine.restore` follows, unless the process
+        exits.
 
-        The new state must contain everything that was applied here. If it does not, a member came back with
-        an older disk, and another history has replaced acknowledged writes. The library cannot notice this
-        once the sender's log is compacted. If your machine can, it should exit the process instead."""
+        The new state must contain everything applied locally. If it does not, a member returned with an older
+        disk, and a different history has overwritten acknowledged writes. The library cannot detect this once
+        the sender's log is compacted. A machine that can detect it should exit the process instead of
+        committing."""
 
     def discard(self) -> None:
-        """Remove what was built. Never called after `commit`. Never raises."""
+        """Remove the partial state. Never called after `commit`, and must not raise."""
 
 
 class SnapshotMachine(StateMachine, Protocol):
@@ -200,8 +202,8 @@ class SnapshotMachine(StateMachine, Protocol):
         once."""
 
     def begin_restore(self) -> SnapshotSink:
-        """Begin to build a state from a snapshot, beside the present one, and remove what an earlier attempt
-        left. Blocking: called in the sinks' thread. One at a time."""
+        """Start building a state from a snapshot alongside the current state, and remove leftovers of earlier
+        attempts. May block. Called in the sinks' thread, for one restore at a time."""
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         """Switch to the state that `sink` has committed, whose applied index is `index`. Quick, on the event
@@ -210,8 +212,7 @@ class SnapshotMachine(StateMachine, Protocol):
 
 
 def check_machine(machine: StateMachine) -> None:
-    """Raise TypeError if a method is missing, which would otherwise show only at the first command or at
-    shutdown."""
+    """Raise TypeError now if a method is missing, rather than at the first command or at shutdown."""
     apply = "apply_sliced" if hasattr(machine, "apply_sliced") else "apply"
     missing = [name for name in (apply, "flush_wanted", "flush", "close") if not hasattr(machine, name)]
     if missing:
@@ -219,14 +220,12 @@ def check_machine(machine: StateMachine) -> None:
 
 
 def use_directory(machine: StateMachine, path: str) -> None:
-    """Give the machine its directory, if it wants one."""
     use = getattr(machine, "use_directory", None)
     if use is not None:
         use(path)
 
 
 def can_snapshot(machine: StateMachine) -> bool:
-    """Whether `machine` is a SnapshotMachine."""
     return all(hasattr(machine, name) for name in ("open_snapshot", "begin_restore", "restore"))
 
 
@@ -235,7 +234,7 @@ def has_checkpoints(machine: StateMachine) -> bool:
 
 
 def finish_write(machine: StateMachine) -> None:
-    """Before a flush: let the machine write what it has buffered in memory, if anything."""
+    """Let the machine write out its in-memory buffers before a flush."""
     finish = getattr(machine, "finish_write", None)
     if finish is not None:
         finish()

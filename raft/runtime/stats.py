@@ -13,7 +13,7 @@ class NodeStats:
     """Iterations of the driver's loop."""
     ticks: int = 0
     ticks_skipped: int = 0
-    """Ticks that the core did not get, because the loop had been blocked for too long."""
+    """Ticks dropped because the event loop was blocked for too long."""
 
     proposals: int = 0
     proposal_batches: int = 0
@@ -31,24 +31,24 @@ class NodeStats:
     log_entries: int = 0
     """log_entries / log_writes is the size of a group commit."""
     log_stalls: int = 0
-    """Times that a write of the log took longer than an election timeout."""
+    """Log writes that took longer than an election timeout."""
 
     entries_applied: int = 0
     apply_slices: int = 0
     flushes: int = 0
 
     log_compactions: int = 0
-    """Times that segments were dropped from the log's beginning."""
+    """Compactions that dropped at least one segment."""
     snapshots_sent: int = 0
     snapshots_resumed: int = 0
     """Transfers that resumed where an earlier attempt was interrupted."""
     snapshots_failed: int = 0
-    """Attempts to send one that failed."""
+    """Failed attempts to send a snapshot."""
     snapshots_received: int = 0
-    """Snapshots that arrived complete."""
+    """Snapshots received in full."""
     snapshots_installed: int = 0
 
     leader_changes: int = 0
     """Times that this node learned of a leader."""
     proposals_shed: int = 0
-    """Proposals that were refused early, since they could not have been applied before their deadline."""
+    """Proposals rejected early because they could not have been applied before their deadline."""

@@ -25,12 +25,11 @@ class NodeStatus:
     commit_index: LogIndex
     applied_index: LogIndex
     flushed_index: LogIndex
-    """The index up to which the state machine is certainly durable. After a start, it is 0 until the first
-    flush."""
+    """The highest index known to be durable in the state machine. 0 from startup until the first flush."""
     first_index: LogIndex
     last_index: LogIndex
     connected: frozenset[NodeId]
-    """Members to which there is a stream."""
+    """Members with an open stream."""
     is_log_stalled: bool = False
     """Whether the disk hangs: a write of the log, or a flush that blocks applying, is overdue."""
     is_recovering: bool = False
@@ -39,18 +38,18 @@ class NodeStatus:
     """Names of the initial members that this one has not been in contact with. A new cluster bootstraps only
     when all its members have been in contact."""
     log_sync_s: float = 0.0
-    """The lowest recent latency of a sync of the log."""
+    """The lowest recent log sync latency."""
     member_delays_s: Mapping[NodeId, float] = field(default_factory=dict)
-    """At the leader: for each other member, the lowest recent latency until it had a write on its disk."""
+    """On the leader, each other member's lowest recent latency to persist a write."""
     unreached: Mapping[NodeId, str] = field(default_factory=dict)
-    """Members that this one cannot send to now, each with the reason."""
+    """Currently unreachable members, each with the reason."""
     outpaced: frozenset[NodeId] = frozenset()
-    """At the leader: members that get one snapshot after another, because the log that they need next
-    outgrows its limit first."""
+    """On the leader, members that need repeated snapshots because the log is compacted before they
+    catch up."""
     leader_reason: LeaderReason = LeaderReason.UNKNOWN
     """Why the leader was elected."""
     stable_index: LogIndex = 0
-    """The last entry that is durable here."""
+    """The last locally durable index."""
     mismatched: frozenset[NodeId] = frozenset()
     """With a JsonMachine: the members whose state differed from this one's when they were last compared."""
     state_problem: str = ""

@@ -1,7 +1,7 @@
-"""Delivers the outcome of a proposal or a read to whoever waits for it: a future, or an object like one.
+"""Delivers the outcome of a proposal or read to its waiter: a future or a future-like object.
 
-A future wakes its caller in the next iteration of the event loop. Any other waiter runs its own code, so a
-server can answer its client in the turn that has the result. That code may call the node again, or raise:
+A future wakes its caller in the next event loop iteration. Any other waiter runs its own code, so a server
+can respond in the same turn that produces the result. That code may re-enter the node, or raise:
 
     a result    is delivered at once, so the owner of the waiter must have finished its own bookkeeping
     an error    is delivered in the next iteration, since errors arise in the middle of loops over the queues
@@ -21,7 +21,7 @@ class Waiter(Protocol[T_contra]):
     """Gets the outcome of one call, at most once. An asyncio.Future is a waiter."""
 
     def done(self) -> bool:
-        """Return whether nobody waits any more. The node then drops the call, if it still can. This must
+        """Return whether the caller has stopped waiting. The node then drops the call if it still can. Must
         not raise."""
 
     def set_result(self, result: T_contra, /) -> None: ...
@@ -39,13 +39,12 @@ def succeed(waiter: Waiter[Any], result: object) -> None:
 
 
 def fail(waiter: Waiter[Any], error: Exception) -> None:
-    """Give an error to a waiter, unless it is done."""
     if not waiter.done():
         as_future(waiter).set_exception(error)
 
 
 def as_future(waiter: Waiter[Any]) -> asyncio.Future[Any]:
-    """Return a future whose outcome `waiter` gets."""
+    """Return a future that forwards its outcome to `waiter`."""
     if isinstance(waiter, asyncio.Future):
         return waiter
 

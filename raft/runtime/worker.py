@@ -1,8 +1,8 @@
 """Worker threads for disk I/O, which must not block the event loop.
 
-A `Worker` runs jobs in a thread, and reports their results on the loop. The log, its high-water mark, the
-flushes of the state machine and the snapshots have one each. A ThreadPoolExecutor would also work, but takes
-three times as long to hand over a job, which happens for every write.
+A `Worker` runs jobs in a thread and reports their results on the loop. The log, the high-water mark, state
+flushes and snapshots each have their own. ThreadPoolExecutor would also work, but its job hand-off, which
+every write pays for, takes three times as long.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ async def run_in(worker: Worker, job: Job) -> Any:
 
 
 class ThreadWorker:
-    """A Worker with a thread of its own. Made on the running loop."""
+    """A Worker with a dedicated thread. Create it on the running loop."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._jobs: queue.SimpleQueue[tuple[Job, Done] | None] = queue.SimpleQueue()
         self._stopped: asyncio.Future[None] | None = None
-        # A daemon, so that a write that hangs in the kernel cannot keep the process from exiting. Such a
-        # write leaves what a crash would leave.
+        # A daemon thread, so that a write stuck in the kernel cannot block process exit. Abandoning the write
+        # is equivalent to a crash.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -81,7 +81,7 @@ class ThreadWorker:
         try:
             self._loop.call_soon_threadsafe(callback, *arguments)
         except RuntimeError:
-            return False  # the loop is closed, and nobody waits any more
+            return False  # the loop is closed, so no caller is waiting
         return True
 
     def _finish(self) -> None:

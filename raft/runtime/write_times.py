@@ -1,7 +1,7 @@
-"""Measures where the time of a write goes, as its leader sees it: how long each member takes to have it on
-disk, how long until it is committed, and how long until it is applied.
+"""Measures write latency on the leader: the time until each member persists a write, until it is committed,
+and until it is applied.
 
-Only one write every half second is sampled, from the turn in which the log gets it. The others pay nothing.
+One write is sampled every half second, from the turn in which it is appended. Other writes have no overhead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raft.storage.durations import Durations
 SAMPLE_INTERVAL_S: Final = 0.5
 """The time between the starts of two sampled writes."""
 SAMPLE_TIMEOUT_S: Final = 5.0
-"""An active member that does not have the write by then counts as having taken this long."""
+"""An active member that has not persisted the write by then is recorded with this latency."""
 
 
 class WriteTimes:
@@ -28,8 +28,8 @@ class WriteTimes:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self.members: dict[NodeId, Durations] = {}
-        """For each member, the time until the leader knew that it had the write on disk. Covers the last term
-        in which this member was the leader."""
+        """Time until each member acknowledged persisting the write, during this member's last term as
+        leader."""
         self.committed = Durations()
         """The time until the write was committed."""
         self.applied = Durations()
@@ -54,9 +54,9 @@ class WriteTimes:
         self.is_sampling = True
 
     def update(self, view: AckView, commit_index: LogIndex, applied_index: LogIndex) -> None:
-        """Record what has happened to the write since the last call."""
+        """Record the sampled write's progress since the last call."""
         if view.term != self._term:
-            self.is_sampling = False  # it may be in no log any more
+            self.is_sampling = False  # the write may have been overwritten
             return
         now_s = self._now_s()
         took_s = now_s - self._began_s

@@ -1,7 +1,7 @@
-"""Callers that wait for more members than a majority (the ack policy), or for the leader alone.
+"""Writes that wait for more than a majority (the ack policy), or only for the leader.
 
-Raft works without this package. It takes part in the driver's loop as a plugin. The core tracks the members'
-progress, and holds commits back (raft/core/acks).
+This package is optional, and runs as a plugin in the driver's loop. The core tracks member progress and holds
+back commits (raft/core/acks).
 
-waits.py has the writes that wait for the ack policy, and leader_acks.py those that the leader acknowledges.
+waits.py handles writes that wait for the ack policy, and leader_acks.py handles leader-only acknowledgements.
 """

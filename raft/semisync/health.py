@@ -1,10 +1,10 @@
-"""Whether writes are meeting the ack policy now, and if not, because of which members.
+"""Reports whether writes currently meet the ack policy, and which members are responsible if not.
 
-This is the one source for every status, alert and metric. It decides nothing about a write (verdict.py).
+All statuses, alerts and metrics derive from this module. Individual writes are decided in verdict.py.
 
-The policy is met if the members that are *timely* satisfy it. A member is timely if it answers the leader,
-and acknowledges an entry within the policy's timeout after a majority has it. So an idle cluster notices a
-missing member, and a distant member that is always a few entries behind raises no alarm.
+The policy is met if the *timely* members satisfy it. A member is timely if it responds to the leader, and
+acknowledges an entry within the policy's timeout after a majority has it. An idle cluster therefore detects a
+missing member, while a distant member that always lags by a few entries raises no alarm.
 
 Every member measures this at each tick, from the leader's reports. Nothing is stored.
 """
@@ -22,10 +22,10 @@ from raft.core.changes import counting
 from raft.core.types import LogIndex, NodeId
 
 SAMPLE_TTL_S: Final = 30.0
-"""How long a member's last delay counts while nothing is written. A slow member catches up between two
-writes, and yet each of them times out."""
+"""How long a member's last delay remains valid without new writes. A slow member may catch up between writes
+even though every write times out."""
 SAMPLES_MAX: Final = 1200
-"""For each member: a minute of ticks. The oldest sample decides, so further ones are not taken."""
+"""Per-member limit: one minute of ticks. Only the oldest sample matters, so further samples are skipped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +33,11 @@ class AckHealth:
     """Whether a write that began now would meet the ack policy, as one member sees it."""
 
     is_met: bool | None = None
-    """None if no policy is on, if there is no leader, or if it has yet to hear from a required member."""
+    """None if no policy is on, there is no leader, or the leader has yet to hear from a required member."""
     absent: frozenset[NodeId] = frozenset()
-    """Members that keep it from being met, because they do not answer the leader or have lost data."""
+    """Members that block the policy because they are unresponsive or have lost data."""
     slow: frozenset[NodeId] = frozenset()
-    """Members that keep it from being met, because they take longer than its timeout."""
+    """Members that block the policy because they exceed its timeout."""
     delays_s: Mapping[NodeId, float] = field(default_factory=dict)
     """For each member, how long after a majority it acknowledges an entry, to within a tick."""
 
@@ -62,7 +62,7 @@ class _Delay:
             self._absent_s = now_s
         while pending and pending[0][0] <= own_index:
             _, began_s = pending.popleft()
-            # The length of an outage says nothing about the next write.
+            # An outage's duration does not predict the next write's delay.
             self._last_s = now_s - began_s if began_s > self._absent_s else 0.0
             self._last_until_s = now_s + SAMPLE_TTL_S
 
@@ -78,7 +78,6 @@ class AckMonitor:
         self._delays: dict[NodeId, _Delay] = {}
 
     def reset(self) -> None:
-        """Forget what was measured."""
         self._delays.clear()
 
     def observe(self, view: AckView, now_s: float) -> None:

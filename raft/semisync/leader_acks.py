@@ -3,17 +3,16 @@
     fresh -> appended at (term, index) -> on the leader's own disk: acknowledged -> replicated, or lost
 
 Such a write is NOT replicated when it is acknowledged. It is lost if the leader fails permanently, is
-partitioned, or is deposed before a majority has it. Like any other write it is applied only after it is
-committed, so nobody ever reads data that may yet be lost. MySQL's default, asynchronous replication, promises
-as much, but does not say what was lost. Here the limits bound the loss, and each lost write is counted.
+partitioned, or is deposed before a majority has it. Like any write, it is applied only after it commits, so
+reads never see data that may still be lost. MySQL's default asynchronous replication gives the same
+guarantee, but does not report losses. Here the limits bound the loss, and each lost write is counted.
 
-When is a write lost? Not when it is truncated from this member's log: another member may still have it, and
-become the leader. As for proposals, only committed entries prove it. Terms never decrease along the log, so
-once an entry of a higher term is committed, a write of an older term that is no longer in its place never
-will be again.
+Truncation from the local log does not mean that a write is lost: another member may still have it and become
+the leader. As with proposals, only committed entries prove a loss. Terms never decrease along the log, so
+once an entry of a higher term is committed, an overwritten write from an older term can never return.
 
-The counts do not survive a crash: there is no record of what an earlier run acknowledged. But `fate_of` can
-tell what became of a write by its term and index, at any member whose log still reaches back to it.
+The counters do not survive a crash, since acknowledgements are not recorded. `fate_of` can still determine a
+write's outcome from its term and index, on any member whose log reaches back that far.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from raft.semisync.stats import AckCounters
 logger = logging.getLogger(__name__)
 
 NO_CALLER: Final = 0
-"""The sequence number of commands that nobody waits for."""
+"""The sequence number of commands that have no waiter."""
 
 
 class LeaderAck(NamedTuple):
@@ -66,16 +65,16 @@ class WriteFate(Enum):
     """It is in no valid log, and never will be."""
     PENDING = "pending"
     UNKNOWN = "unknown"
-    """The log here does not reach that far back any more."""
+    """The local log has been compacted past the write."""
 
 
 class LeaderAckRefused(ProposalDropped):
-    """The write was not appended, and will not be applied. The text says why."""
+    """The write was not appended, and will not be applied. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class UnreplicatedLimits:
-    """How much one change of leader can lose."""
+    """Limits on what one leader change can lose."""
 
     entries_max: int
     bytes_max: int
@@ -96,9 +95,9 @@ class _Write:
 
 
 class LeaderAcks(Plugin):
-    """The leader-acknowledged writes whose fate is not known yet. Owned by the driver; all methods run on the
-    event loop's thread. Every write is in one of `_fresh` and `_appended`; together they are never more than
-    the limits allow. `wake` makes the driver call `feed` soon."""
+    """Tracks leader-acknowledged writes until their fate is known. Owned by the driver, and used only on the
+    event loop's thread. Every write is in either `_fresh` or `_appended`, and the limits apply to both
+    combined. `wake` makes the driver call `feed` soon."""
 
     def __init__(
         self,
@@ -136,7 +135,7 @@ class LeaderAcks(Plugin):
 
     @property
     def has_waiting(self) -> bool:
-        """Whether a caller still waits for this disk."""
+        """Whether any caller is still waiting for the local disk."""
         return any(not write.future.done() for write in (*self._fresh, *self._appended))
 
     def submit(
@@ -179,13 +178,13 @@ class LeaderAcks(Plugin):
         if not writes:
             return
         if self._core.role is not Role.LEADER:
-            # The core would forward it, and then this disk would not be the one that counts.
+            # The core would forward the writes, but only the leader's disk counts.
             self._refuse(
                 writes, LeaderAckRefused, "not acknowledged by the leader alone: it has stepped down"
             )
             return
         if not self._core.heard_quorum:
-            # If they waited for a stalled disk, much may have happened since they were accepted.
+            # The quorum may have been lost while the writes waited for a stalled disk.
             text = "not acknowledged by the leader alone: no majority was heard within an election timeout"
             self._refuse(writes, LeaderAckRefused, text)
             return
@@ -240,7 +239,7 @@ class LeaderAcks(Plugin):
                 continue
             self._bytes -= write.size
             if not write.is_acked:
-                # Its caller was told "unknown", or still waits because this disk is slower than the others.
+                # The caller already got OutcomeUnknown, or is waiting because the local disk is slower.
                 self._end_unacked(write, fate)
             elif fate is WriteFate.LOST:
                 lost.append(write)
@@ -300,8 +299,8 @@ class LeaderAcks(Plugin):
 
 
 def fate_of(core: RaftView, term: Term, index: LogIndex) -> WriteFate:
-    """Return what became of the entry of `term` at `index`, according to what is committed here. After a read
-    barrier this holds for the whole cluster."""
+    """Return the fate of the entry of `term` at `index`, according to the local commit index. After a read
+    barrier the result holds for the whole cluster."""
     commit_index = core.commit_index
     if index <= commit_index:
         found = core.term_at(index)

@@ -21,8 +21,8 @@ from raft.storage.compaction import SegmentSpan
 
 
 class SemiSync(Plugin):
-    """Passes each member's progress to the waiting writes. These belong to the table of proposals, which
-    fails them when the node stops."""
+    """Passes member progress to the waiting writes. The proposal table owns those writes, and fails them when
+    the node stops."""
 
     def __init__(self, core: RawNode, plugins: Plugins, *, tick_s: float, election_ticks: int) -> None:
         self._core = core

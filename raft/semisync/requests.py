@@ -1,4 +1,4 @@
-"""What one write can ask for beyond the cluster's ack policy, and what its caller is told."""
+"""Per-write acknowledgement requests beyond the cluster's ack policy, and their results."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ class AckRequest:
     """The semi-sync acknowledgements that one write requires. It can strengthen the cluster's ack policy, but
     never weaken it. Raises ValueError for invalid values.
 
-    It holds even while the policy is degraded: a caller who asks for two members gets two, or an error.
-    (MongoDB once settled for less than a caller had asked for, and did not say so.)
+    The request applies even while the policy is degraded: a caller that asks for two members gets two, or an
+    error. (MongoDB once silently weakened such requests.)
     """
 
     replicas: int = 0
@@ -49,11 +49,11 @@ class AckedResult(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term
     is_met: bool = True
-    """False only under a policy that degrades: a majority has the write, and perhaps nobody else."""
+    """False only under a degrading policy: a majority has the write, but possibly no other member."""
     acked: int = 0
-    """Members known to have it, of those that count, without the leader."""
+    """Eligible members known to have the write, excluding the leader."""
     needed: int = 0
-    """How many had to have it, apart from rules on labels."""
+    """The number of acknowledgements required, not counting label rules."""
     state: AckState | None = None
     """None: no policy is on."""
 

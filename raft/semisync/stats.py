@@ -1,5 +1,5 @@
-"""Counters of the ack policy. They are named after MySQL's semi-sync status variables, and add what those
-lack: how often a wait timed out, and how often the state changed."""
+"""Ack policy counters, named after MySQL's semi-sync status variables. They also count wait timeouts and
+state changes, which MySQL does not."""
 
 from __future__ import annotations
 
@@ -34,22 +34,22 @@ class AckCounters:
     """Semi-sync counters since the node started, for writes proposed at this node. They never decrease."""
 
     yes_tx: int = 0
-    """Writes for which the policy, or what their caller asked for, was met."""
+    """Writes that met the policy or their caller's request."""
     no_tx: int = 0
-    """Writes for which it was not, or is not known to have been."""
+    """Writes that did not, or whose outcome is unknown."""
     policy_failed_tx: int = 0
-    """Writes of `no_tx` that ended with an error. All of them are committed."""
+    """The subset of `no_tx` that returned an error. All of these writes are committed."""
     tx_waits: int = 0
     """Writes that had to wait after they were applied here."""
     tx_wait_time_us: int = 0
     net_waits: int = 0
-    """Reports of members' progress that came while a write waited."""
+    """Progress reports received while a write was waiting."""
     net_wait_time_us: int = 0
-    """Time to each of them from the one before, or from the beginning of the wait."""
+    """Total time to each such report, from the previous report or the start of the wait."""
     wait_timeouts: int = 0
-    """Waits that did not end in time."""
+    """Waits that timed out."""
     wait_pos_backtraverse: int = 0
-    """Reports older than what was known of a member: reordered, or forged."""
+    """Reordered or forged reports, older than a member's known progress."""
     timefunc_failures: int = 0
     """Times that the monotonic clock went back."""
     wait_histogram: list[int] = field(default_factory=_no_waits)
@@ -57,9 +57,9 @@ class AckCounters:
     leader_acked_tx: int = 0
     """Writes acknowledged by the leader alone."""
     leader_ack_lost: int = 0
-    """Writes of that kind that are certainly lost."""
+    """Leader-acknowledged writes known to be lost."""
     leader_ack_unknown: int = 0
-    """Writes of that kind whose fate is unknown, because the log was compacted past them."""
+    """Leader-acknowledged writes whose fate is unknown, because the log was compacted past them."""
 
     def waited(self, wait_s: float) -> None:
         """Count a write that was subject to a policy and has ended."""
@@ -73,9 +73,9 @@ class MemberLag:
 
     match_lag_entries: int
     match_lag_bytes: int | None
-    """None: not known here; the leader knows."""
+    """None except on the leader."""
     last_ack_age_ms: int | None
-    """The time since it last made progress. None: it has made none yet."""
+    """The time since the member last made progress, or None if it has made none."""
     is_heard: bool
 
 
@@ -91,9 +91,9 @@ class AckStats:
     wait_sessions: int
     """Writes that are currently waiting."""
     no_times: int
-    """Changes to DEGRADED that were committed, as seen here."""
+    """Committed transitions to DEGRADED that this node has seen."""
     state_changes_total: int
-    """All changes of the state, likewise."""
+    """All committed state transitions that this node has seen."""
     members: dict[NodeId, MemberLag]
     health: AckHealth = field(default_factory=AckHealth)
 
@@ -160,8 +160,7 @@ def _lags(
 
 
 def _bytes_between(spans: Sequence[SegmentSpan], low: LogIndex, high: LogIndex) -> int:
-    """Return about how many bytes the entries (low, high] take in the log: each segment counts by its share,
-    and compacted entries do not count."""
+    """Estimate the size of the entries (low, high], prorating each segment. Compacted entries count as 0."""
     total = 0.0
     for span in spans:
         count = span.last_index - span.first_index + 1

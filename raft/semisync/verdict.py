@@ -5,9 +5,9 @@
     UNMET     they do not, and the time is up, or it cannot happen any more
     UNKNOWN   the same after a change of the leader, which may not know yet who has the write
 
-A caller's own request is never lifted. Only the reports of the newest term's leader count. An applied entry
-is in the log of every later leader, so a write keeps waiting when the leader changes. The log of an earlier
-leader may have another entry at its index.
+A caller's own request is never lifted. An applied entry is in every later leader's log, so a write keeps
+waiting across leader changes. Only reports from the newest term's leader count, because an earlier leader may
+have a different entry at the same index.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ class Ruling:
     view: AckView | None
     """None: the leader of this term has not reported yet."""
     full: AckRequirement
-    """What the cluster and the caller ask for together."""
+    """The cluster's and the caller's requirements combined."""
     met_index: LogIndex
     """The index up to which `full` is met."""
     base_index: LogIndex
-    """The index up to which the cluster's part of it is met."""
+    """The index up to which the cluster's requirement is met."""
     own_index: LogIndex | None
-    """The index up to which the caller's part of it is met; None if the caller asks for nothing."""
+    """The index up to which the caller's requirement is met, or None if it has none."""
     possible_index: LogIndex | None
-    """The index up to which the active members could meet it. None if that is not to be considered."""
+    """The index up to which the active members could meet `full`, or None if writes wait regardless."""
 
     @property
     def policy(self) -> AckPolicy:
@@ -86,9 +86,9 @@ class Ruling:
             return None
         has_own_demand = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
         if degrades and not has_own_demand and index > self.base_index:
-            # Keep waiting for the leader's entry that degrades the policy; it cannot degrade unless that
-            # commits. The leader considers only the cluster's requirement, and does nothing if just the
-            # combination with the caller's request is unmet.
+            # Keep waiting for the leader's entry that degrades the policy, which takes effect only once
+            # committed. The leader considers only the cluster's requirement, so no such entry comes if only
+            # the combination with the caller's request is unmet.
             return None
         return self.failure(term)
 
@@ -120,8 +120,8 @@ def rule(
 ) -> Ruling:
     """Make the ruling for writes with `request`.
 
-    `settings` must be committed: a policy that is only appended may be rolled back after it has released a
-    write. `applied_index`: this member's own, which the leader learns later.
+    `settings` must be committed: an uncommitted policy could be rolled back after releasing a write.
+    `applied_index` is the local applied index, which may be ahead of the leader's report.
     """
     base = settings.policy.requirement
     own: AckRequirement | None = None

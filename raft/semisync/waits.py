@@ -1,25 +1,24 @@
-"""Applied writes that wait until enough members have them, by the ack policy or by their caller's own
-request.
+"""Applied writes that wait for the acknowledgements required by the ack policy or by their caller.
 
     proposals -> begin -> waiting -> one of Verdict: the caller gets the result, or PolicyUnmet
 
-They are evaluated once per turn of the driver, after its entries were applied, and only if something changed:
-a member's progress, the policy or its state, the term, or what this member has applied. The leader reports
-each member's progress before it reports that an entry is committed, so a write is not evaluated against a
-stale report. A follower that commits by an offer knows of two copies, and needs a report only for more.
+Writes are evaluated once per driver turn, after its entries are applied, and only if something changed: a
+member's progress, the policy or its state, the term, or the local applied index. The leader reports member
+progress before it reports a commit, so a write is not evaluated against a stale report. A follower that
+commits through an offer already knows of two copies, and needs a report only for more.
 
-A write waits from its application until the timeout of the policy, or of its caller. It never waits beyond
-the deadline of the proposal, when the caller is gone. Under `degrade`, a write without a request of its own
-waits for the leader's entry that declares the cluster degraded. A leader that has lost its majority cannot
-commit that entry, so it never tells a caller that a majority was enough.
+A write waits from the time it is applied until the policy's or the caller's timeout, but never past the
+proposal's deadline. Under `degrade`, a write without its own request waits for the leader's entry that
+declares the cluster degraded. A leader that has lost its majority cannot commit that entry, so it never
+reports that a majority was enough.
 
-An *ack barrier* waits like a write, for the last committed entry. A member that has an entry has all earlier
-ones, so its verdict holds for everything that its caller has written or read. Once a barrier has timed out,
-later ones do not wait again until the policy is met for its entry: they could not end sooner than it did.
+An *ack barrier* waits for the last committed entry as if it were a write. A member that has an entry has all
+earlier entries, so the verdict covers everything that the caller has written or read. After a barrier times
+out, later barriers fail fast until the policy is met for its entry, since they could not finish sooner.
 
-Waiting writes are grouped by what was asked for, in the order of their entries, so that a report costs one
-check of each group and of the writes that end. They count against the limits of proposals. Each has one
-future and no task. A crash ends the waiting; the writes themselves are committed.
+Waiting writes are grouped by request and kept in log order, so a report costs one check per group plus one
+per finished write. They count against the proposal limits. Each has a future but no task. A crash ends the
+wait, but the writes remain committed.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class _GroupKey(NamedTuple):
     is_free: bool
     """The write is exempt from the cluster's policy."""
     is_barrier: bool = False
-    """Barriers have a group of their own, since they may be ahead of writes that are not applied yet."""
+    """Barriers form a separate group, since they may be ahead of writes that are not yet applied."""
 
 
 _BARRIER: Final = _GroupKey(AckRequest(), is_free=False, is_barrier=True)
@@ -114,7 +113,7 @@ class _Waiter:
         self.has_waited = self.is_overdue = False
 
     def overdue_s(self, wait_timeout_ms: int) -> float:
-        """Return the time at which its wait times out."""
+        """Return the time at which the wait times out."""
         request = self.request
         own_ms = None if request is None else request.timeout_ms
         return self.begin_s + (own_ms or wait_timeout_ms) / 1000.0
@@ -143,24 +142,23 @@ class AckWaits:
         self.settings: AckSettings = NO_ACKS
         """The committed policy and its state."""
         self.is_on = False
-        """Whether a policy is on: then every write waits."""
+        """Whether a policy is on, in which case every write waits."""
         self.wait_s = 0.0
         """The policy's timeout, in seconds; 0 if it is off."""
         self.is_needed = False
-        """Whether there has been a policy, or anybody here who asked which members have a write. Until then
-        no write comes here."""
+        """Whether a policy has ever been on, or a local caller has requested acknowledgements. Until then,
+        writes bypass this class."""
         self._policy_begin_index: LogIndex = 0
-        """Entries up to here were written while no policy was on, and do not wait for one."""
+        """Entries up to this index predate the policy, and do not wait for it."""
         self._late_index: LogIndex = 0
-        """The entry of the last barrier that has timed out."""
+        """The log index of the last barrier that timed out."""
         self.view: AckView | None = None
         self.seen_s: dict[NodeId, float] = {}
         """When each member last made progress, as seen here."""
         self.needs_judging = False
-        """Whether `judge` has something to do."""
         self._waiters: dict[int, _Waiter] = {}
         self._groups: dict[_GroupKey, dict[int, _Waiter]] = {}
-        """Writes that share a ruling. Each may have a timeout of its own."""
+        """Writes that share a ruling. Their timeouts may differ."""
         self._overdue: dict[int, _Waiter] = {}
         """Writes that have timed out, but still wait for the entry that declares the cluster degraded."""
         self._fresh: list[_Waiter] = []
@@ -169,9 +167,9 @@ class AckWaits:
         self.count = 0
         """The number of waiting writes."""
         self.bytes = 0
-        """Size of their commands. Their results are also held, of whatever size."""
+        """The total size of their commands. Results are also held, but not counted."""
         self._asking = 0
-        """Proposals, applied or not, with an ack request of their own."""
+        """The number of proposals, applied or not, that have their own ack request."""
         self._asking_applied = 0
         self._term: Term = 0
         self._applied_index: LogIndex = 0
@@ -186,15 +184,15 @@ class AckWaits:
             self.request_reports()
 
     def request_ended(self, request: AckRequest) -> None:
-        """Stop counting a proposal's request: it was applied here, or has ended otherwise."""
+        """Stop counting a proposal's request, because the proposal was applied or failed."""
         self._count_request(request, -1)
 
     def request_reports(self) -> None:
-        """Ask the leader for reports again if anybody waits: the leader lets such a request expire."""
+        """Renew the request for progress reports, which expires at the leader, if any write needs them."""
         if self._asking:
             self._want(self._asking_applied > 0)
 
-    # A write
+    # Starting a wait
 
     def begin(
         self,
@@ -206,8 +204,8 @@ class AckWaits:
         size: int,
         due_s: float,
     ) -> None:
-        """Start the wait of a write that was applied here with `result`. `request` None: the caller wants the
-        bare result. `due_s`: the deadline of the proposal, at which the owner calls `expired`."""
+        """Start the wait for a locally applied write. If `request` is None, the caller gets only `result`.
+        `due_s` is the proposal's deadline, at which the owner calls `expired`."""
         is_free = not self.is_on or command.index <= self._policy_begin_index
         if is_free and (request is None or not request.asks):
             future.set_result(self._reply_without_policy(command, result, request))
@@ -218,8 +216,7 @@ class AckWaits:
     def begin_barrier(
         self, sequence: int, future: asyncio.Future[object], committed: LogPosition, due_s: float
     ) -> None:
-        """Start the wait of an ack barrier. `committed` has the index and the term of the last committed
-        entry."""
+        """Start an ack barrier for `committed`, the position of the last committed entry."""
         waiter = _Waiter(
             sequence, future, committed, None, _BARRIER.request, 0, self._clock(), due_s, _BARRIER
         )
@@ -247,7 +244,7 @@ class AckWaits:
         acked = 0
         view = self.view
         if view is not None and view.term == command.term:
-            # By the last report, which may be stale: at least this many.
+            # A lower bound, since the last report may be stale.
             acked = sum(
                 member.persisted_index >= command.index and node_id != view.leader
                 for node_id, member in view.members.items()
@@ -257,10 +254,9 @@ class AckWaits:
     # Reports from the leader
 
     def progress_reported(self, view: AckView) -> None:
-        """Handle the leader's report of each member's progress."""
         if view.leader == NO_NODE:
-            # No leader is known. What the last one said is still true, but without its id its own copy would
-            # count as an acknowledgement. Other members or labels may have been committed since.
+            # No leader is known. Keep the last leader's report: it is still true, and without that leader's
+            # id its own copy would count as an acknowledgement. Members or labels may have changed since.
             if self.view is not None:
                 self.view = self.view._replace(membership=view.membership)
                 self._invalidate_rulings()
@@ -289,7 +285,7 @@ class AckWaits:
             return
         before, self.settings = self.settings, settings
         if settings.policy.is_on and not self.is_on:
-            # The leader does not watch older writes either, so it would never degrade because of them.
+            # The leader does not monitor older writes either, so it would never degrade because of them.
             self._policy_begin_index = index
         if settings.policy != before.policy:
             self._late_index = 0
@@ -306,20 +302,19 @@ class AckWaits:
         self._invalidate_rulings()
 
     def term_began(self, term: Term) -> None:
-        """Record the newest term."""
         if term > self._term:
             self._term = term
             self._invalidate_rulings()
 
     def judge(self) -> None:
-        """Answer the callers of all writes that need not wait any longer. To be called after each turn in
-        which `needs_judging` is set."""
+        """Complete all writes whose wait is over. Call this after each turn in which `needs_judging` is
+        set."""
         self.needs_judging = False
         for kind, waiters in list(self._groups.items()):
             ruling = self._rule(kind)
             ended = _ended(ruling, waiters.values())
             if len(ended) < len(waiters) and ruling.possible_index is not None:
-                # From some entry on, the policy can no longer be met.
+                # The newest writes may be unable to meet the policy, so also scan from the end.
                 ended += reversed(_ended(ruling, reversed(waiters.values())))
             if ended:
                 self._end_all(ruling, ended)
@@ -332,8 +327,7 @@ class AckWaits:
                 self._wait(waiter)
 
     def applied_here(self, index: LogIndex) -> None:
-        """Record this member's applied index, which matters only to writes that wait for the APPLIED
-        stage."""
+        """Record the local applied index, which matters only for the APPLIED stage."""
         self._applied_index = index
         if self._asking_applied or self.settings.policy.requirement.stage is AckStage.APPLIED:
             self._invalidate_rulings()
@@ -346,7 +340,7 @@ class AckWaits:
     # Time
 
     def tick(self, now_s: float) -> None:
-        """Advance by one tick. Called after the driver's turn, so that reports which came before a deadline
+        """Advance one tick. Called after the driver's turn, so that reports received before a deadline
         count."""
         if now_s < self._last_tick_s:
             self.counters.timefunc_failures += 1
@@ -385,7 +379,7 @@ class AckWaits:
         self._end_all(ruling, [(waiter, verdict)])
 
     def fail_all(self) -> None:
-        """End all writes, because this node is stopping. They are committed, but who has them remains
+        """End all waits because this node is stopping. The writes are committed, but their replication is
         unknown."""
         for waiter in list(self._waiters.values()):
             self._end(waiter, Verdict.UNKNOWN, self._rule(waiter.kind), 0)
@@ -413,8 +407,8 @@ class AckWaits:
         if ruling is None:
             settings = self.settings
             if kind.is_free:
-                # Only the caller's own request counts. Which members may meet it is a setting of the cluster,
-                # whether or not its policy is on. The server checks requests by the same rule.
+                # Only the caller's request applies, but the cluster's settings still decide which members
+                # count, even if the policy is off. The server validates requests by the same rule.
                 who = AckRequirement(counts_learners=settings.policy.requirement.counts_learners)
                 settings = AckSettings(AckPolicy(who))
             ruling = self._rulings[kind] = rule(
@@ -429,8 +423,8 @@ class AckWaits:
             self._end_all(ruling, [(waiter, verdict)])
 
     def _add_deadline(self, overdue_s: float, waiter: _Waiter) -> None:
-        # After the proposal's own deadline this one is not needed, but would be kept until then: for a day,
-        # if the caller allows a day.
+        # Skip a deadline later than the proposal's own. It is not needed, and could occupy memory for up to a
+        # day.
         if overdue_s < waiter.due_s:
             self._deadlines.add((overdue_s, waiter.sequence))
 
@@ -442,8 +436,8 @@ class AckWaits:
             self._net_since_s = waiter.begin_s
 
     def _end_all(self, ruling: Ruling, ended: Sequence[tuple[_Waiter, Verdict]]) -> None:
-        """End writes, given in the order of their entries. If equally many members have the first and the
-        last, as many have those in between."""
+        """Complete writes, given in log order. If the first and last have the same ack count, so do those in
+        between."""
         first = ruling.acked(ended[0][0].index)
         last = first if len(ended) == 1 else ruling.acked(ended[-1][0].index)
         for waiter, verdict in ended:
@@ -492,8 +486,8 @@ class AckWaits:
 
 
 def _ended(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Verdict]]:
-    """Return the writes that need not wait any longer, up to the first that must. Those after it began later,
-    and no more members have them."""
+    """Return the finished writes up to the first that must still wait. Later writes started later, and cannot
+    have more acknowledgements."""
     ended: list[tuple[_Waiter, Verdict]] = []
     for waiter in waiters:
         verdict = ruling.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)

@@ -1,4 +1,4 @@
-"""Turns the URLs of members, written as in etcd, into addresses to dial or to listen on."""
+"""Converts etcd-style member URLs into addresses to dial or listen on."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def address_of(url: str, *, may_be_https: bool = False) -> str:
 
 
 def stored_address_of(url: str, *, may_be_https: bool = False) -> str:
-    """Like `address_of`, for a URL from a log. It does not check the host, since a member must start with
-    whatever its log names. Raises ValueError."""
+    """Like `address_of`, for a URL from the log. Skips the host check, since a member must be able to start
+    with any URL in its log. Raises ValueError."""
     try:
         parts = urlsplit(url)
         port = parts.port
@@ -92,7 +92,7 @@ def target_of(address: str) -> str:
 
 
 def check_can_listen(address: str) -> None:
-    """Raise ListenError, with the reason in plain words, if it is impossible to listen on host:port now."""
+    """Raise ListenError with a readable reason if host:port cannot be bound now."""
     host, _, port = address.rpartition(":")
     try:
         found = socket.getaddrinfo(

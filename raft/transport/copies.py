@@ -1,20 +1,21 @@
-"""Decides which process is a member, if two run with copies of its data directory (ADR 0044).
+"""Decides which process is the real member when two run with copies of one data directory (ADR 0044).
 
-Both have the member's id and incarnation, and differ only in their run ids. So the address decides: **the
-member is the process that answers at its address.** When a run id dials that is not the current one, the
-receiver asks who answers at the member's addresses: those in the configuration, and then those that the
-current process has advertised. The first address with an answer counts.
+Both processes have the member's id and incarnation, and differ only in run id. The address decides: **the
+member is the process that answers at its address.** When a process with a new run id connects, the receiver
+probes the member's configured addresses, followed by those that the current process advertised. The first
+address in that order that responds decides.
 
     the newcomer answers     it is admitted, and the streams of the previous process end
     another one answers      the newcomer is a copy, and is refused
     nobody answers           it has moved, and is admitted. But not while the previous process has a stream,
                              since that may only be slow, and never if it was found to be a copy before
 
-A refusal stops nobody, since the refusing member may have outdated addresses. The refused process asks at its
-own addresses, and stops if it finds another one there (CopyOfMember). One that may be a copy does so before
-it dials anybody. But if the member list has changed to its own address meanwhile, only that address counts.
+A refusal alone does not stop a process, since the refusing member may have stale addresses. The refused
+process probes the member's addresses itself, and stops if another process answers (CopyOfMember). A process
+that may be a copy does this before dialling any peer. If the member list has since changed to the process's
+own address, only that address counts.
 
-Everything here is in memory. A member that restarts asks about each peer anew.
+This state is kept in memory only. After a restart, a member probes each peer again.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from raft.core.types import NodeId
 from raft.transport.interface import CopyOfMember
 
 COPIES_KEPT_MAX: Final = 16
-"""The most run ids of copies that are remembered per member."""
+"""Maximum run ids of known copies remembered per member."""
 
 Identify: TypeAlias = Callable[[NodeId, int, str], Awaitable[int]]
 """identify(node_id, incarnation, address) returns the run id of the process that answers at the address as
@@ -39,7 +40,7 @@ that member, with that data directory. It returns 0 if none does so promptly."""
 
 
 class Refusal(Enum):
-    """Why a process is not admitted as a member. The value is the text for that process."""
+    """Why a process is not admitted as a member. The value is the message sent to that process."""
 
     COPY = (
         "this process runs with a copy of the member's data directory: another one has answered at the "
@@ -49,7 +50,7 @@ class Refusal(Enum):
 
 
 class Answer(NamedTuple):
-    """Who answers as a member, and where."""
+    """The address that responded to a probe, and the run id of the process there."""
 
     address: str
     run_id: int
@@ -83,7 +84,8 @@ class PeerProcesses:
     async def refusal(
         self, node_id: NodeId, incarnation: int, run_id: int, configured: Sequence[str]
     ) -> Refusal | None:
-        """Return why the process `run_id` is not the member. If None, call `admit` without yielding."""
+        """Return why process `run_id` is not the member. On None, the caller must `admit` it without
+        yielding."""
         if self.is_current(node_id, run_id):
             return None
         addresses = (*configured, *self._members.get(node_id, _Member()).advertised)
@@ -103,7 +105,7 @@ class PeerProcesses:
         return Refusal.COPY
 
     def admit(self, node_id: NodeId, run_id: int, advertised: Iterable[str] = ()) -> None:
-        """Make `run_id` the member: `refusal` has accepted it, or it has answered at a configured address."""
+        """Record `run_id` as the member, after it passed `refusal` or answered at a configured address."""
         member = self._members.setdefault(node_id, _Member())
         if member.run_id != run_id:
             member.run_id, member.advertised = run_id, ()
@@ -111,13 +113,13 @@ class PeerProcesses:
         member.advertised = tuple(advertised) or member.advertised
 
     def forget(self, node_id: NodeId) -> None:
-        """Forget a member that is no longer a peer, listed or not. Otherwise this would grow forever."""
+        """Forget a former peer, listed or not, to keep the table bounded."""
         self._members.pop(node_id, None)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyCheck:
-    """The check by which a process finds out whether it is a copy itself. With the defaults it never is."""
+    """Checks whether this process is itself a copy. With the defaults, it never is."""
 
     configured: Callable[[], Sequence[str]] = tuple
     """Returns this member's addresses in the configuration."""
@@ -144,7 +146,7 @@ class CopyCheck:
 
 
 async def first_answer(addresses: Iterable[str], identify: Callable[[str], Awaitable[int]]) -> Answer | None:
-    """Ask at all addresses at once, and return the answer from the earliest in the list that has one."""
+    """Probe all addresses concurrently, and return the response from the first in list order that has one."""
     calls = {address: asyncio.ensure_future(identify(address)) for address in dict.fromkeys(addresses)}
     try:
         for address, call in calls.items():

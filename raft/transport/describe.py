@@ -49,17 +49,17 @@ DESCRIPTION_BYTES_MAX: Final = (
 """Size of a reply with the largest description."""
 
 _NOT_READY: Final = "this member does not know its cluster yet"
-"""This text distinguishes this response from an UNAVAILABLE of gRPC itself."""
+"""Distinguishes this response from gRPC's own UNAVAILABLE."""
 
 _NO_ANSWER: Final = frozenset({ngrpc.StatusCode.UNAVAILABLE, ngrpc.StatusCode.DEADLINE_EXCEEDED})
 
 _TEXT_CHARS_MAX: Final = 500
-"""Limit for the text of a refusal, which is untrusted."""
+"""Length limit for a refusal message, which is untrusted."""
 
 _Context: TypeAlias = ngrpc.ServerContext
 
 JoinHandler: TypeAlias = Callable[[JoinRequest], Awaitable[ClusterDescription | None]]
-"""Returns the cluster with the new member, or None unless this member leads. Raises JoinRefused."""
+"""Returns the cluster including the new member, or None on a non-leader. Raises JoinRefused."""
 
 
 class DescribeService:
@@ -120,8 +120,8 @@ async def describe_cluster(
 async def ask_to_join(
     address: str, request: JoinRequest, *, timeout_s: float, options: TransportOptions
 ) -> ClusterDescription:
-    """Ask the member at host:port to add an empty member. Raises JoinRefused if it leads and has not done so,
-    and what `describe_cluster` raises."""
+    """Ask the member at host:port to add an empty member. Raises JoinRefused if the leader has not added it,
+    and any error of `describe_cluster`."""
     message = pb.JoinRequest(
         protocol_version=PROTOCOL_VERSION,
         cluster_id=request.cluster_id,
@@ -181,7 +181,7 @@ def _failure(
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A reply that says why there is no description."""
+    """A reply that carries a refusal instead of a description."""
 
     refusal: int
     text: str

@@ -52,8 +52,8 @@ class EmptyMemberTransport:
         on_dialled: Callable[[Iterable[str]], None],
         text: str = _EMPTY,
     ) -> AsyncIterator[None]:
-        """Tell all who ask that this member is empty, and under which ids it would found a cluster.
-        `on_dialled` gets the addresses of members that expect a peer here. Raises ListenError."""
+        """Serve the peer port, reporting that this member is empty and which ids it would bootstrap with.
+        `on_dialled` receives the addresses of members that expect a peer here. Raises ListenError."""
 
         async def describe(request: bytes, context: Context) -> bytes:
             empty = pb.EmptyMember(cluster_id=cluster_id, node_id=node_id)

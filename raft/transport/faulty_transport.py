@@ -1,13 +1,13 @@
 """Fault injection: a wrapper around any transport that cuts links, and delays or drops messages.
 
-A link is one direction between this member and another one. A LinkRule says what happens on it:
+A link is one direction between this member and a peer. A LinkRule describes its fault:
 
     none --set_rules--> cut       nothing passes
       ^                 delayed   everything passes, later, in the order in which it came
       |                 lossy     each message is lost with some probability
       '----------------           (delayed and lossy can be combined)
 
-All rules are in memory: a process that was restarted has no faults, whatever it had before (ADR 0016).
+Rules are kept in memory, so a restart clears all faults (ADR 0016).
 
 The wrapper intercepts both sides of the real transport: between the runtime and its `send`, and between it
 and the runtime's handler. So the rules hold for everything that passes between members: messages, forwarded
@@ -15,9 +15,9 @@ proposals and reads, pipes (also open ones), and the notice that a port is close
 
     runtime -> FaultyTransport.send -> the transport -> network -> the transport -> _InboundHandler -> runtime
 
-The connections below stay up, so that healing takes effect at once. What a handshake behind a cut has
-revealed is reported when the cut is lifted. Two things always pass: a fatal refusal (this member was removed,
-or has another incarnation), and the Describe calls of a new member that is not part of the cluster yet.
+The underlying connections stay up, so healing is immediate. Handshakes on a cut link are reported once it
+heals. Two things always pass: a fatal refusal (this member was removed, or has a different incarnation), and
+Describe calls from a new member that has not joined yet.
 
 A message dropped outbound was definitely not sent, so a Propose or ChangeRequest is reported through
 `on_unsent`. One dropped inbound is lost, as on a network.
@@ -53,7 +53,7 @@ from raft.transport.peer_sender import REPORTED_IF_UNSENT
 logger = logging.getLogger(__name__)
 
 DELAY_MS_MAX: Final = 60_000
-"""Far above any election timeout. Later messages would be as good as lost."""
+"""Far above any election timeout. A longer delay is equivalent to loss."""
 
 WAITING_MESSAGES_MAX: Final = 4096
 WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -134,8 +134,7 @@ class DelayLine:
         return len(self._waiting)
 
     def put(self, item: Message | None, delay_s: float) -> bool:
-        """Deliver `item` after `delay_s`, but not before the previous one. Return False if there is no
-        room."""
+        """Deliver `item` after `delay_s`, preserving order. Return False if the line is full."""
         size_bytes = _size_bytes(item)
         if len(self._waiting) >= WAITING_MESSAGES_MAX or (
             self._waiting and self._waiting_bytes + size_bytes > WAITING_BYTES_MAX
@@ -200,7 +199,7 @@ class FaultyTransport:
         self._lines: dict[Link, DelayLine] = {}
         self._pipes: set[FaultyPipe] = set()
         self._hidden_handshakes: dict[NodeId, int] = {}
-        """Incarnations that were learned by handshakes behind a cut."""
+        """Incarnations from handshakes on cut links, not yet reported."""
 
     # Faults
 
@@ -210,7 +209,6 @@ class FaultyTransport:
         return dict(self._rules)
 
     def waiting(self, link: Link) -> int:
-        """Return how many messages are delayed on a link."""
         line = self._lines.get(link)
         return 0 if line is None else len(line)
 
@@ -330,7 +328,7 @@ class FaultyTransport:
         return True
 
     def delay(self, link: Link, item: Message | None, rule: LinkRule) -> bool:
-        """Delay `item`, and count it. Return False if there is no room."""
+        """Delay and count `item`. Return False if the link's delay line is full."""
         line = self._lines.get(link)
         if line is None:
             deliver = self._depart if link.direction is Direction.OUT else partial(self._arrive, link.peer)
@@ -342,7 +340,7 @@ class FaultyTransport:
         return False
 
     def learned(self, node_id: NodeId, incarnation: int) -> None:
-        """Keep what a handshake behind a cut has revealed."""
+        """Save the incarnation from a handshake on a cut link, to report once it heals."""
         self._hidden_handshakes[node_id] = incarnation
 
     @contextmanager
@@ -390,7 +388,7 @@ class FaultyTransport:
 
 
 class _InboundHandler:
-    """The handler that the inner transport gets. See TransportHandler."""
+    """The TransportHandler passed to the inner transport."""
 
     def __init__(self, faults: FaultyTransport, handler: TransportHandler) -> None:
         self._faults = faults
@@ -421,8 +419,7 @@ class _InboundHandler:
         self._handler.on_unreachable(node_id)
 
     def on_refused(self, node_id: NodeId) -> None:
-        """Behind a cut this is not reported, as if the host was gone. On a delayed link it is delayed,
-        too."""
+        """Suppressed on a cut link, as if the host were gone, and delayed on a delayed link."""
         link = Link(node_id, Direction.IN)
         rule = self._faults.rule(link)
         if self._faults.is_cut(node_id):
@@ -472,11 +469,11 @@ class FaultyPipe:
     MemoryNetwork. So does the loss of a frame, because a pipe must not have gaps; its users resume where they
     left off. With a delay, one frame at a time is in flight in each direction.
 
-    What had arrived when a fault broke the pipe is lost with it.
+    When a fault breaks the pipe, frames that arrived but were not yet received are lost.
 
-    `outward` and `inward` return the current rules. `gives_up_sends` says whether a cut of the link may
-    cancel a send. It must not on the side that was dialled: gRPC would then send no status. There a waiting
-    send ends with the connection.
+    `outward` and `inward` return the current rules. `gives_up_sends` is whether a cut may cancel a send. It
+    must be false on the server side, where gRPC would then send no status. A blocked send there ends with the
+    connection.
     """
 
     def __init__(
@@ -535,7 +532,7 @@ class FaultyPipe:
         return frame
 
     def break_(self, cause: str) -> None:
-        """Break the pipe because of `cause`, also for tasks that wait in it."""
+        """Break the pipe with `cause`, and wake any tasks blocked on it."""
         if self._cause is None:
             self._cause, self.is_broken = cause, True
             for wait in self._waits:

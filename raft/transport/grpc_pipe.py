@@ -1,12 +1,12 @@
 """Pipes over gRPC: each is a separate call on a dedicated connection.
 
-After the handshake, each gRPC message is a frame of the pipe. An empty one marks the end of its sender's
-data. gRPC's own end of a stream is not sufficient. A server that reads sees the same end whether the client
-has ended the stream or was killed, usually before anything else shows it. And a client that
-writes after the end of the call loses what the server said before, and also its status.
+After the handshake, each gRPC message is one pipe frame, and an empty frame marks the end of the sender's
+data. gRPC's own end-of-stream is not enough. A reading server sees the same end whether the client finished
+or was killed, usually before any other sign of failure. And a client that writes after the call has ended
+loses the server's earlier messages and its status.
 
-So each end has a reader, which takes frames while there is room (Inbox) and notices the end at once. Beyond
-that, gRPC's flow control applies backpressure.
+Each end therefore has a reader task, which buffers frames up to the Inbox limits and detects the end
+immediately. Beyond those limits, gRPC flow control applies backpressure.
 
     the block ends normally   empty frame ->   the other end's serve_pipe gets None, and returns
                               <- empty frame   then the call ends
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 _END: Final = b""
 
 _CAUSE_CHARS_MAX: Final = 1000
-"""Limit for the reason that the other end gets, because it travels in a header."""
+"""Length limit for the reason sent to the other end, which travels in a header."""
 
 STOPPED: Final = "this member is stopping"
 
@@ -68,8 +68,7 @@ class GrpcPipe:
         return await self.inbox.get()
 
     async def end(self) -> None:
-        """Tell the other end that this one has ended normally, and wait until that one has ended, too. Raises
-        PipeBroken, TimeoutError."""
+        """Signal a normal close, and wait for the other end to close too. Raises PipeBroken, TimeoutError."""
         self.inbox.discard()
         async with asyncio.timeout(PIPE_END_TIMEOUT_S):
             async with self._sending:
@@ -79,9 +78,9 @@ class GrpcPipe:
             await self.inbox.wait_end()
 
     def give_up(self, cause: str) -> bool:
-        """Break this end because of `cause`. Return whether the task that uses it may be cancelled. It must
-        not be during a write: gRPC cannot cancel one, and would then send no status. `send` raises after the
-        write."""
+        """Break this end with `cause`. Return whether its task may be cancelled, which is unsafe during a
+        write: gRPC cannot cancel a write, and would send no status. `send` raises once the write completes.
+        """
         self._given_up = cause
         self.inbox.break_(cause)
         return not self._sending.locked()
@@ -124,21 +123,20 @@ class GrpcPipe:
         except GRPC_ERRORS as error:
             cause = reason_of(error)
         finally:
-            # Also after CancelledError, by which gRPC reports a cancelled call.
+            # Also runs on CancelledError, which is how gRPC reports a cancelled call.
             if not self.inbox.ended:
                 self.inbox.break_(cause)
 
 
 class _Dialled:
-    """A pipe that this member opens, from before the handshake on."""
+    """An outgoing pipe, tracked from before its handshake."""
 
     def __init__(self, node_id: NodeId, channel: ngrpc.Channel) -> None:
         self.node_id = node_id
         self.channel = channel
         self.call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
         self.handshake: asyncio.Task[codec.HandshakeReply] | None = None
-        """A task of its own, because cancelling a call without a connection does not wake the task that waits
-        for it."""
+        """A separate task, because cancelling an unconnected call does not wake the task that awaits it."""
         self.pipe: GrpcPipe | None = None
         self.cause = STOPPED
 
@@ -212,7 +210,7 @@ class PipeDialler:
         try:
             reply = await dialled.handshake
         except (StreamFailed, IdentityRefused, MemberRemoved) as error:
-            # The last two are fatal, but the stream of messages reports them, too.
+            # The last two are fatal, but the message stream also reports them.
             raise PipeBroken(f"no pipe to {peer}: {error}") from error
         except GRPC_ERRORS as error:
             raise PipeBroken(f"no pipe to {peer}: {address}: {reason_of(error)}") from error
@@ -227,7 +225,7 @@ class PipeDialler:
 
 
 async def _end(pipe: GrpcPipe, call: Call) -> None:
-    """End the dialling side normally. If the other end does not answer, it is unknown whether it noticed."""
+    """Close the dialling side normally. Without a response, it is unknown whether the peer saw the close."""
     try:
         await pipe.end()
         async with asyncio.timeout(PIPE_END_TIMEOUT_S):
@@ -245,7 +243,7 @@ class _Served:
 
     def end(self, cause: str) -> None:
         self.cause = cause
-        # Not while the handshake is being answered: `serve` checks `cause` after that.
+        # Do not cancel during the handshake reply: `serve` checks `cause` afterwards.
         if self.pipe is not None and self.pipe.give_up(cause):
             self.task.cancel()
 
@@ -291,7 +289,7 @@ class PipeServer:
             served.end(cause)
 
     async def stop(self) -> None:
-        """Wait until nothing is served. The calls must have ended."""
+        """Wait for all pipe handlers to finish. Their calls must already have ended."""
         tasks = [served.task for pipes in self._open.values() for served in pipes]
         if tasks:
             await asyncio.wait(tasks)
@@ -310,7 +308,7 @@ async def _serve(sender: NodeId, own: _Served, context: Context, handler: Transp
         task = asyncio.current_task()
         if context.cancelled() or task is None:
             raise
-        # Cancelled by this member and not by gRPC, so the other side must be told.
+        # Cancelled locally rather than by gRPC, so the peer must be notified.
         task.uncancel()
         cause = own.cause or "it was aborted"
     except Exception:

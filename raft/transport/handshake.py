@@ -1,7 +1,6 @@
 """The handshake that opens a stream or a pipe: each side identifies itself, and may refuse the other.
 
-A member's identity is checked at the beginning of a stream, and never again: what the handshake says holds
-for the whole stream. These are the refusals, in the order in which they are checked:
+Identity is checked once, when a stream opens, and holds for its lifetime. Refusals are checked in this order:
 
     protocol version    The two speak different versions of the peer protocol. The sender keeps
                         dialling, and logs this once.
@@ -22,9 +21,9 @@ for the whole stream. These are the refusals, in the order in which they are che
                         sender, since it could vote twice in a term (known bug 11).
     copy                Another process is this member (copies.py).
 
-Cluster ids derive from the settings, so members that all start without their disks found a cluster with the
-old id. The *founding mark* tells the two apart. It is the checksum of the log's first entry, which contains
-the random run id of the first leader. Marks are compared only if both members know theirs.
+Cluster ids derive from the settings, so members that all start with empty disks bootstrap a new cluster with
+the old id. The *founding mark* distinguishes the two clusters. It is the checksum of the first log entry,
+which contains the first leader's random run id. Marks are compared only if both members know theirs.
 """
 
 from __future__ import annotations
@@ -48,8 +47,7 @@ from raft.transport.outsiders import OutsiderKind
 from raft.transport.unlisted_peers import UnlistedPeers
 
 PROBE_TIMEOUT_S: Final = 1.0
-"""How long a member's address may take to say who answers there. A member that has moved waits this long if
-its old machine is gone."""
+"""Timeout for an identity probe. A member that has moved waits this long if its old machine is gone."""
 
 Call: TypeAlias = ngrpc.ClientCall
 Context: TypeAlias = ngrpc.ServerContext
@@ -82,11 +80,11 @@ UPGRADE_TOGETHER: Final = (
 )
 
 CheckPeer = Callable[[NodeId, int], bool]
-"""check_peer(node_id, incarnation) returns whether this is the known incarnation of the member. It remembers
-a new one durably. Raises StorageError.
+"""check_peer(node_id, incarnation) returns whether this is the member's known incarnation, and persists it if
+none is known yet. Raises StorageError.
 
-It is also called for unlisted peers, whose ids anybody may invent. What it remembers about ids of non-members
-should not be durable, or should be limited separately, so that it cannot displace a member."""
+It is also called for unlisted peers, whose ids are untrusted. Records of non-members should be kept in memory
+or limited separately, so that they cannot displace a member."""
 
 
 class StartMemory:
@@ -106,12 +104,12 @@ class StartMemory:
         Any resulting change of state is durable on return. Raises StorageError."""
 
     def remember(self, node_id: NodeId, start: int) -> None:
-        """Persist the current start id of a peer. The peer has already been sent the id that this one
-        replaces. Raises StorageError."""
+        """Persist a peer's current start id. The previous id has already been sent to the peer. Raises
+        StorageError."""
 
 
 class StreamFailed(Exception):
-    """A stream could not be opened, or has ended. The text is for the log."""
+    """A stream could not be opened, or has closed. The message is for the log."""
 
 
 class WrongIncarnation(StreamFailed):
@@ -150,8 +148,8 @@ class Handshaker:
         self._founding = founding
 
     async def shake_hands(self, call: Call, peer: Peer, address: str) -> HandshakeReply:
-        """Perform the handshake on a new call to `peer`, and return its reply. Raises StreamFailed,
-        IdentityRefused, MemberRemoved, or what gRPC or check_peer raise."""
+        """Perform the handshake on a new call to `peer`, and return the reply. Raises StreamFailed,
+        IdentityRefused, MemberRemoved, and errors from gRPC or check_peer."""
         hello = replace(
             self._hello(peer.node_id, address),
             start=self._starts.own,
@@ -175,7 +173,8 @@ class Handshaker:
         return reply
 
     async def identify(self, node_id: NodeId, incarnation: int, address: str) -> int:
-        """Implements `Identify` (copies.py). The probe opens a pipe, because that replaces no stream."""
+        """Implements `Identify` (copies.py). The probe opens a pipe, because a pipe does not replace a
+        stream."""
         hello = replace(self._hello(node_id, address), is_probe=True)
         async with channel_to(address, self._options) as channel:
             call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
@@ -203,7 +202,7 @@ class Handshaker:
 
 
 async def _exchange(call: Call, hello: codec.Handshake, timeout_s: float) -> HandshakeReply:
-    """Send `hello`, and return the reply. Raises StreamFailed, or what gRPC raises."""
+    """Send `hello` and return the reply. Raises StreamFailed and gRPC errors."""
     address = hello.to_address
     try:
         async with asyncio.timeout(timeout_s):
@@ -287,11 +286,11 @@ class Admission:
         if hello.cluster_id != own.cluster_id:
             text = f"this member belongs to cluster {own.cluster_id:x}, not {hello.cluster_id:x}"
             return HandshakeReply(pb.REFUSAL_CLUSTER_ID, text)
-        # An unlisted peer is dialled back, and decides there: see unlisted_peers.py.
+        # An unlisted peer is dialled back, and the marks are compared then: see unlisted_peers.py.
         is_known = hello.sender in self.peers or hello.sender in self.removed
         if is_known and _differ(hello.founding, self._founding()):
             return HandshakeReply(pb.REFUSAL_FOUNDING, OTHER_FOUNDING)
-        # A removed sender must learn of that, even if every peer that it knows has a new id by now.
+        # A removed sender must learn of its removal, even if every peer that it knows now has a new id.
         if hello.to != own.node_id and (hello.is_probe or hello.sender not in self.removed):
             text = f"this is member {own.node_id:x}, not {hello.to:x}"
             return HandshakeReply(pb.REFUSAL_WRONG_RECEIVER, text)
@@ -321,11 +320,11 @@ class Admission:
         return None
 
     def check_founding(self, hello: codec.Handshake) -> None:
-        """Raise SecondCluster if `hello` shows that this member's cluster has another history: one stranger
-        with its cluster id expects another stranger at its address.
+        """Raise SecondCluster if `hello` shows that another cluster has the same id: an unknown sender
+        expects a different unknown member at this address.
 
-        A stale DNS record or a mistyped URL must not stop a member. With those, one of the ids is known here,
-        or another address was dialled.
+        A stale DNS record or a mistyped URL must not stop a member. In those cases, one of the ids is known
+        locally or a different address was dialled.
         """
         own = self._own
         if not own.detects_second_cluster or hello.cluster_id != own.cluster_id:
@@ -353,8 +352,8 @@ def reason_of(error: BaseException) -> str:
 
 
 def _plain(code: ngrpc.StatusCode, details: str | None) -> str:
-    """Return the part that matters. Without a connection, that is the last of gRPC's chain of causes
-    ("Connection refused")."""
+    """Return a concise reason. For a connection failure, this is gRPC's innermost cause ("Connection
+    refused")."""
     if code is ngrpc.StatusCode.OK:
         return "it ended the stream"
     if code is ngrpc.StatusCode.INTERNAL and details == "Internal error from Core":

@@ -30,13 +30,13 @@ SNAPSHOT_POSITION_BYTES_MAX: Final = 16 * _MIB
 """A chunk's position may be a key, which can be as large as a request."""
 
 PIPE_FRAME_BYTES_MAX: Final = SNAPSHOT_CHUNK_BYTES_MAX + SNAPSHOT_POSITION_BYTES_MAX + 4 * _MIB
-"""The largest chunk with its position, and some headroom. Like the two limits above this is a constant of the
-protocol and not a setting: every member must accept what any other can send."""
+"""The largest chunk with its position, plus headroom. Like the two limits above, this is a protocol constant,
+not a setting: every member must accept whatever another can send."""
 
 URL_CHARS_MAX: Final = len("http://") + ADDRESS_CHARS_MAX + len("/")
 
 APPLICATION_BYTES_MAX: Final = 64 * 1024
-"""Limit for what the application adds to a description."""
+"""Size limit for the application data in a ClusterDescription."""
 
 
 class Transport(Protocol):
@@ -53,20 +53,20 @@ class Transport(Protocol):
         dropped and counted, and later reported by on_unsent or on_unreachable, but not during this call."""
 
     def set_peers(self, peers: Sequence[Peer], removed: Collection[NodeId]) -> None:
-        """Set the other members, and the ids that are told that they were removed. Call this whenever either
-        has changed.
+        """Set the peers, and the removed ids whose connections are refused as such. Call this whenever either
+        changes.
 
-        New peers are dialled. A peer with changed addresses is dialled again; messages that waited for it are
-        lost and reported. All streams and pipes of former peers end."""
+        New peers are dialled. A peer whose addresses changed is redialled, and its queued messages are
+        dropped and reported. All streams and pipes of former peers are closed."""
 
     def connected(self) -> frozenset[NodeId]:
-        """Return the peers, listed or not, to which there is a stream now."""
+        """Return the peers, listed or not, that have an open stream."""
 
     def open_pipe(self, node_id: NodeId) -> AbstractAsyncContextManager[Pipe]:
-        """Dial `node_id` and perform the same handshake as for messages, with the same refusals. The pipe
-        ends with the block, which then waits a few seconds at most for the other end, so that the last frames
-        arrive. An error in the block breaks the pipe. Raises PipeBroken, also if the member is unknown, or if
-        too many pipes from this member are open there."""
+        """Dial `node_id`, with the same handshake and refusals as for messages. Leaving the block closes the
+        pipe, and waits up to a few seconds for the other end so that the last frames arrive. An exception in
+        the block breaks the pipe. Raises PipeBroken, including when the member is unknown or already has too
+        many pipes from this member."""
 
     async def stop(self) -> None:
         """Stop listening, end every stream and pipe, and leave no task behind. May be called without
@@ -78,8 +78,8 @@ class TransportHandler(Protocol):
     too, so the names must stay."""
 
     def on_messages(self, messages: Sequence[Message]) -> None:
-        """Take messages for this member. Those of one sender are in the order in which it sent them, except
-        for heartbeats and their replies. This may call the transport's `send` and `set_peers`."""
+        """Handle incoming messages. Each sender's messages arrive in order, except for heartbeats and their
+        replies. May call the transport's `send` and `set_peers`."""
 
     def on_unsent(self, messages: Sequence[Message]) -> None:
         """Handle messages that were definitely not sent. Only Propose and ChangeRequest are reported, so
@@ -89,16 +89,16 @@ class TransportHandler(Protocol):
         """Messages to `node_id` may have been lost, although the core considers them sent."""
 
     def on_refused(self, node_id: NodeId) -> None:
-        """The process of `node_id` is most likely gone: the stream to it has ended, its port refuses
-        connections, and it has no stream to this member. This is no proof, since a firewall may refuse in its
-        place. Called once for each end of a stream, after all messages of it that have arrived."""
+        """The process of `node_id` has most likely exited: both streams have closed, and its port refuses
+        connections. This is not proof, since a firewall may also refuse them. Called once per closed stream,
+        after all messages received from that peer have been delivered."""
 
     def on_fatal(self, error: RaftError) -> None:
         """Stop the node because of a fatal error."""
 
     def on_greeted(self, node_id: NodeId, incarnation: int) -> None:
-        """A handshake with `node_id` has succeeded, no matter who dialled. `incarnation` is that of its data
-        directory. Called for each new stream and pipe, also of unlisted peers."""
+        """A handshake with `node_id` succeeded, in either direction. `incarnation` identifies its data
+        directory. Called for each new stream and pipe, including those of unlisted peers."""
 
     def describe_cluster(self) -> ClusterDescription | None:
         """Return what this member knows about its cluster, for a new member that wants to join, or None if it
@@ -110,18 +110,18 @@ class TransportHandler(Protocol):
 
 
 class Pipe(Protocol):
-    """Transfers frames to and from one other member, in order, until it ends or breaks. It is for data that
-    is too large for messages, and has a connection of its own, so that messages never wait for it. A frame
-    has 1 to PIPE_FRAME_BYTES_MAX bytes. If the receiver is slow, `send` waits.
+    """An ordered, bidirectional frame channel to one member, for data too large for messages. It has a
+    dedicated connection, so it never delays messages. A frame has 1 to PIPE_FRAME_BYTES_MAX bytes. If the
+    receiver is slow, `send` blocks.
 
-    Frames that arrived before the other end has ended, or before the pipe broke, can still be received. So a
-    sender learns why the other end has ended. One task may send while another receives.
+    Frames that arrived before the pipe closed or broke can still be received, so a sender can learn why the
+    other end closed. One task may send while another receives.
     """
 
     async def send(self, frame: bytes) -> None:
-        """Send a frame, and return when there is room for the next. Raises PipeBroken. If the other end has
-        ended normally, that happens only after its last frames were received; until then, sent frames are
-        dropped. Cancelling this breaks the pipe."""
+        """Send a frame, and return when the next can be buffered. Raises PipeBroken. After a normal close by
+        the other end, frames are silently dropped until its last frames have been received, and only then
+        does this raise. Cancelling this breaks the pipe."""
 
     async def receive(self) -> bytes | None:
         """Return the next frame, or None if the other end has ended normally. Raises PipeBroken. Cancelling
@@ -130,7 +130,7 @@ class Pipe(Protocol):
 
 @dataclass(slots=True)
 class TransportStats:
-    """Counters since the start, which never decrease, and the peers that are currently unreachable."""
+    """Monotonic counters since startup, and the peers that are currently unreachable."""
 
     connects: int = 0
     disconnects: int = 0
@@ -155,10 +155,10 @@ class TransportStats:
     """Received messages of a kind that this version does not know."""
     malformed_frames: int = 0
     unreached: dict[NodeId, str] = field(default_factory=dict)
-    """Peers that get no messages from this member now, each with the reason. One that has only just stopped
-    responding is not among them yet."""
+    """Currently unreachable peers, each with the reason. A peer that has only just stopped responding is not
+    listed yet."""
     outsiders: Outsiders = field(default_factory=Outsiders, compare=False)
-    """Copies of members, and members of other clusters or incompatible releases, that this one has met."""
+    """Copies of members, and members of other clusters or incompatible releases, seen in handshakes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,8 +180,8 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class ClusterDescription:
-    """What a new member must know to join. Checked at construction (ValueError), so that an invalid one is
-    neither sent nor accepted."""
+    """The information that a new member needs to join. Construction raises ValueError if it is invalid, so an
+    invalid description is never sent or accepted."""
 
     cluster_id: int
     members: tuple[DescribedMember, ...]
@@ -236,7 +236,7 @@ class JoinRequest:
     incarnation: int
     """The incarnation of the data directory that it will create."""
     labels: Labels | None = None
-    """The labels that it will set for itself; None if it keeps those that it inherits."""
+    """The labels that the member will set for itself, or None to keep inherited labels."""
     token_digest: int = 0
     """A hash of its cluster token; 0 if it has none."""
 
@@ -259,10 +259,10 @@ def _check_members(members: Sequence[DescribedMember]) -> None:
 
 
 class IdentityRefused(RaftError):
-    """Another member says that this process is not the member that it claims to be. Fatal.
+    """A peer reports that this process is not the member it claims to be. Fatal.
 
-    Either the data directory was wiped or replaced, and with it this member's votes were lost, so that it
-    could vote twice in a term. Or a second process runs with a copy of the directory.
+    Either the data directory was wiped or replaced, losing this member's votes so that it could vote twice in
+    a term, or a second process is running with a copy of the directory.
     """
 
 
@@ -279,8 +279,8 @@ class CopyOfMember(IdentityRefused):
 
 
 class SecondCluster(IdentityRefused):
-    """This member's cluster was founded twice, and it has met a member of the other founding. Fatal. Its
-    data directory may hold writes that the other cluster lacks."""
+    """This member's cluster was bootstrapped twice, and a member of the other instance has made contact.
+    Fatal. The local data directory may hold writes that the other cluster lacks."""
 
 
 class ListenError(RaftError):
@@ -291,8 +291,7 @@ class ListenError(RaftError):
 
 
 class PipeBroken(RaftError):
-    """A pipe could not be opened, or broke, or its other end gave up. It is unknown whether the last frames
-    arrived."""
+    """A pipe failed to open, broke, or was aborted by the other end. The last frames may not have arrived."""
 
 
 class DescribeFailed(RaftError):
@@ -312,7 +311,7 @@ class ClusterNotReady(DescribeFailed):
 
 
 class MemberEmpty(ClusterNotReady):
-    """The member has no identity yet. It would found a cluster under these ids."""
+    """The member has no identity yet. It would bootstrap a cluster with these ids."""
 
     def __init__(self, text: str, cluster_id: int = 0, node_id: NodeId = NO_NODE) -> None:
         super().__init__(text)
@@ -325,5 +324,5 @@ class JoinRefused(ClusterNotReady):
 
 
 class NotQuorumlog(DescribeFailed):
-    """No member that this version could join answers at the address: the address is wrong, or the versions
-    are incompatible."""
+    """No compatible member responds at the address: either the address is wrong, or the versions are
+    incompatible."""

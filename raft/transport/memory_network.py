@@ -42,8 +42,7 @@ FaultHook = Callable[[Message], float]
 
 
 class MemoryNetwork:
-    """An in-process network for tests, which connects any number of MemoryTransports and can inject
-    faults."""
+    """An in-process test network that connects MemoryTransports and can inject faults."""
 
     def __init__(self) -> None:
         self.fault: FaultHook | None = None
@@ -58,7 +57,7 @@ class MemoryNetwork:
         return MemoryTransport(self, node_id, incarnation)
 
     def describe(self, node_id: NodeId) -> ClusterDescription:
-        """Ask a member who belongs to its cluster. Raises ClusterUnreachable, ClusterNotReady."""
+        """Return a member's cluster description. Raises ClusterUnreachable, ClusterNotReady."""
         asked = self._live.get(node_id)
         if asked is None or asked._handler is None:
             raise ClusterUnreachable(f"{node_id:x} is not running")
@@ -94,7 +93,7 @@ class MemoryNetwork:
             del self._live[transport.node_id]
             loop = asyncio.get_running_loop()
             for other in self._live.values():
-                # Members that are cut off from it are not told, as if the host was gone.
+                # Partitioned members are not notified, as if the host were gone.
                 if not {(other.node_id, transport.node_id), (transport.node_id, other.node_id)} & self._cut:
                     loop.call_soon(other._report_gone, transport.node_id)
 
@@ -151,8 +150,8 @@ class MemoryNetwork:
             receiver._arrive(message)
 
     def _is_refused(self, message: Message) -> bool:
-        """Whether the receiver knows that the sender was removed. The sender is told, unless the link is
-        cut."""
+        """Whether the receiver knows that the sender was removed. Notifies the sender unless the link
+        is cut."""
         receiver, sender = self._live.get(message.to), self._live.get(message.sender)
         if receiver is None or message.sender not in receiver._removed:
             return False
@@ -256,8 +255,7 @@ class MemoryTransport:
             handler.on_greeted(sender, incarnation)
 
     def _refused(self, by: NodeId) -> None:
-        """Report another member's word that this one was removed: once, in a later iteration of the event
-        loop."""
+        """Report once, in a later loop iteration, that peer `by` refused this member as removed."""
         if not self._is_refused:
             self._is_refused = True
             asyncio.get_running_loop().call_soon(self._report_removal, by)
@@ -317,7 +315,7 @@ class MemoryPipe:
         return await self.inbox.get()
 
     def end(self) -> None:
-        """Tell the other end that this one has ended normally."""
+        """Signal a normal close to the other end."""
         self.inbox.discard()
         self.other.inbox.end()
 
@@ -349,7 +347,7 @@ class MemoryLink:
             self._task.cancel()
 
     async def end(self) -> None:
-        """End the near end normally, and wait until the far one has ended, too."""
+        """Close the near end normally, and wait for the far end to close too."""
         self.near.end()
         assert self._task is not None
         await asyncio.wait([self._task], timeout=PIPE_END_TIMEOUT_S)

@@ -26,7 +26,7 @@ JOIN_PATH: Final = "/quorumlogpb.Peer/Join"
 MIB: Final = 1024 * 1024
 
 STREAM_WINDOW_BYTES: Final = 4 * MIB
-"""HTTP/2's flow-control window between members. It has room for a full frame of messages."""
+"""The HTTP/2 flow-control window between members, large enough for a full frame of messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,17 +39,17 @@ class LocalMember:
     incarnation: int
     run_id: int
     addresses: tuple[str, ...] = ()
-    """Each is host:port. Members that do not know this one yet dial it there to answer."""
+    """Advertised host:port addresses. Members that do not list this member yet reply to these."""
     detects_second_cluster: bool = False
     """See NodeConfig."""
 
 
 class PeerTls:
-    """TLS between members. It is mutual: each presents its certificate, and accepts only those signed by the
+    """Mutual TLS between members. Each presents its certificate, and accepts only certificates signed by the
     same CAs.
 
-    The PEM files may change at any time. They are read for each new connection. While certificate and key do
-    not match, the previous ones are used.
+    The PEM files are read for each new connection, so they may change at any time. While the certificate and
+    key do not match, the previous pair is used.
 
     `restrictions` apply to connections in both directions.
 
@@ -101,7 +101,7 @@ class TransportOptions:
     reconnect_max_s: float = 1.0
 
     handshake_timeout_s: float = 5.0
-    """For connecting and for the answer, on either side. Detects a paused member whose port is open."""
+    """Covers connecting and the reply, on either side. Detects a paused member whose port is still open."""
 
     keepalive_s: float = 2.0
     """Send a ping when nothing was received for this long. Detects connections whose other end disappeared
@@ -124,21 +124,21 @@ class TransportOptions:
     """Members need only one: each stream and each pipe has a connection of its own."""
 
     idle_connection_s: float = 30.0
-    """Close a connection after this long without a stream. Members have no such connections. Other clients
-    must not use up the file descriptors that members need."""
+    """Close a connection after this long without a stream. Members never leave connections idle, and other
+    clients must not exhaust the file descriptors."""
 
     tls: PeerTls | None = None
     """Either all members of a cluster use TLS, or none."""
 
     outdated: Container[NodeId] = ()
-    """Members that are known to have run a release too old for this one. They are refused unless they name
-    their release (raft/release.py). The contents may change at any time."""
+    """Members known to have run a release that is too old for this one. They are refused unless their
+    handshake states a release (raft/release.py). The contents may change at any time."""
 
     def client_arguments(self) -> list[tuple[str, int]]:
         return [
             *self._common(),
-            # Each attempt is a new channel with its own connection. So the backoff between attempts is only
-            # ours, without the hidden one of a channel.
+            # Each attempt uses a new channel with its own connection, so that gRPC's hidden backoff does not
+            # add to ours.
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.enable_retries", 0),
             ("grpc.enable_http_proxy", 0),
@@ -167,7 +167,7 @@ class TransportOptions:
             ("ngrpc.max_flush_bytes", STREAM_WINDOW_BYTES // 2),
             ("grpc.keepalive_time_ms", int(self.keepalive_s * 1000)),
             ("grpc.keepalive_timeout_ms", int(self.keepalive_timeout_s * 1000)),
-            # This timeout is decisive: without it gRPC waits a minute for the answer to a ping.
+            # Essential: without this, gRPC waits a minute for a ping reply.
             ("grpc.http2.ping_timeout_ms", int(self.keepalive_timeout_s * 1000)),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.http2.max_pings_without_data", 0),

@@ -1,6 +1,6 @@
-"""Records the outsiders that this member has met in handshakes: copies of members, and members of another
-cluster or of an incompatible release. They are refused, and do no harm here. But clients may reach them, so
-an operator must know."""
+"""Records outsiders seen in handshakes: copies of members, and members of another cluster or an incompatible
+release. They are refused and harmless to this member, but operators must know because clients may reach them.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from raft.core.types import NodeId
 logger = logging.getLogger(__name__)
 
 OUTSIDERS_MAX: Final = 16
-"""The most outsiders that are listed and logged at a time. Anybody who reaches the peer port can invent
-more."""
+"""Maximum outsiders listed and logged at a time. Anyone who reaches the peer port can forge more."""
 
 
 class OutsiderKind(Enum):
@@ -28,7 +27,7 @@ class OutsiderKind(Enum):
     OTHER_CLUSTER = "other_cluster"
     """Its cluster has another id."""
     OTHER_FOUNDING = "other_founding"
-    """Its cluster has this one's id, but was founded separately."""
+    """Its cluster has the same id, but was bootstrapped separately."""
     OTHER_RELEASE = "other_release"
     """Its release is too far from this member's."""
 
@@ -50,8 +49,8 @@ LISTED_S: Final[Mapping[OutsiderKind, float]] = {
     OutsiderKind.OTHER_FOUNDING: 10.0,
     OutsiderKind.OTHER_RELEASE: 10.0,
 }
-"""How long an outsider is listed after its last handshake. Members dial every second, but a copy stops at
-once."""
+"""How long an outsider stays listed after its last handshake. Members redial every second, but a copy exits
+immediately."""
 
 
 class Outsider(NamedTuple):
@@ -68,7 +67,7 @@ class Outsider(NamedTuple):
 
 
 class Outsiders:
-    """The outsiders of one member."""
+    """The outsiders that one member has seen."""
 
     def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._clock_s = clock_s
@@ -77,7 +76,7 @@ class Outsiders:
         """The number of handshakes with outsiders since the start."""
 
     def recent(self) -> list[Outsider]:
-        """Return those that were met recently."""
+        """Return the outsiders seen recently."""
         now_s = self._clock_s()
         self._listed_until_s = {each: end_s for each, end_s in self._listed_until_s.items() if end_s > now_s}
         return list(self._listed_until_s)

@@ -1,7 +1,7 @@
 """Tests this member's certificate in a TLS handshake with itself, to learn whether the others will accept it.
 
-A peer that rejects a certificate only closes the connection. But it has the same authorities and the same
-rules, so this member can ask OpenSSL for the reason.
+A peer that rejects a certificate just closes the connection. It uses the same CAs and rules, so this member
+can get the reason from its own OpenSSL.
 """
 
 from __future__ import annotations
@@ -16,15 +16,13 @@ _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 
 class OwnCertificate(NamedTuple):
     fault: str | None
-    """Why it cannot be used, or other members refuse it; None if they accept it. The host of its peer URL
-    is not checked."""
+    """Why the certificate is unusable or would be rejected, or None. The peer URL's host is not checked."""
     expires_s: float
     """When it expires, in Unix time; 0 if `fault` is set."""
 
 
 def examine(certificate: str, key: str, authorities: str, restrictions: Restrictions) -> OwnCertificate:
-    """Perform a TLS handshake in memory, with this certificate on both sides. Takes about ten
-    milliseconds."""
+    """Run an in-memory TLS handshake with this certificate on both sides. Takes about 10 ms."""
     try:
         return _shake_hands(certificate, key, authorities, restrictions)
     except ssl.SSLCertVerificationError as error:

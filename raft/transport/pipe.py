@@ -4,9 +4,8 @@
       |
       +---> broken    arrived frames can still be received, then PipeBroken; nothing more can be sent
 
-An end that has finished sends an end-of-stream frame. It then drains and discards incoming frames until the
-other end has finished too. So the last frame that an end sends always arrives, even if the other one is in
-the middle of a large `send` and is not receiving.
+A closing end sends an end-of-stream frame, then discards incoming frames until the other end closes too. Its
+last frame therefore always arrives, even if the other end is blocked in a large `send`.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from typing import Final
 from raft.transport.interface import PIPE_FRAME_BYTES_MAX, PipeBroken
 
 PIPES_PER_MEMBER_MAX: Final = 2
-"""The most concurrent pipes from one member: one snapshot, and another one after a broken pipe whose end was
-not noticed yet."""
+"""Maximum concurrent pipes from one member: one for a snapshot, and one to replace a pipe whose failure has
+not been detected yet."""
 
 INBOX_FRAMES_MAX: Final = 4
 INBOX_BYTES_MAX: Final = 1024 * 1024
-"""Above either limit nothing more is read, so an inbox holds at most this much and one frame."""
+"""Reading pauses at either limit, so an inbox holds at most this much plus one frame."""
 
 PIPE_END_TIMEOUT_S: Final = 5.0
-"""How long the other end may take to notice that this one has ended. Then the pipe is broken."""
+"""How long to wait for the other end to acknowledge a close before the pipe is broken."""
 
 CLOSED: Final = "this end of the pipe is closed"
 
 
 class Inbox:
-    """Frames from the other end that were not received yet."""
+    """Buffered frames from the other end."""
 
     def __init__(self) -> None:
         self.cause: str | None = None
@@ -45,8 +44,8 @@ class Inbox:
         self._changed = asyncio.Event()
 
     def check_may_send(self) -> bool:
-        """Raise PipeBroken if this end can no longer send. Return False if sent frames must be dropped: the
-        other end has ended, and its last frames were not received yet."""
+        """Raise PipeBroken if this end can no longer send. Return False if outgoing frames must be dropped,
+        because the other end has closed but its last frames are still buffered."""
         if self.cause is not None:
             raise PipeBroken(self.cause)
         if self._discards:
@@ -72,7 +71,7 @@ class Inbox:
             self._changed.set()
 
     def discard(self) -> None:
-        """Drop all frames, and those that still arrive."""
+        """Drop all buffered and future frames."""
         self._discards = True
         self._frames.clear()
         self._frames_bytes = 0
@@ -92,7 +91,7 @@ class Inbox:
         return frame
 
     async def wait_room(self) -> None:
-        """Wait until there is room for a frame. Raises PipeBroken, unless all frames are dropped."""
+        """Wait for buffer space. Raises PipeBroken, unless frames are being discarded."""
         while not self._discards:
             if self.cause is not None:
                 raise PipeBroken(self.cause)
@@ -108,7 +107,7 @@ class Inbox:
             await self._wait()
 
     async def _wait(self) -> None:
-        # The next change wakes everybody who waits, and each then checks its own condition.
+        # The next change wakes all waiters, and each rechecks its own condition.
         self._changed.clear()
         await self._changed.wait()
 

@@ -27,7 +27,7 @@ from raft.transport.interface import (
 )
 
 INDEX_MAX: Final[LogIndex] = 1 << 62
-"""Logs never reach this index. After a larger, corrupted one the next index might not fit 64 bits."""
+"""Logs never reach this index. A larger, corrupt index could make the next index overflow 64 bits."""
 
 TEXT_CHARS_MAX: Final = 1000
 """Limit for the text of a result. Longer ones are truncated."""
@@ -55,7 +55,7 @@ class SnapshotHeader:
     """The sender's first frame."""
 
     snapshot_id: int
-    """A random number for this state. An attempt to resume must be for the same one."""
+    """A random id for this snapshot. A resumed transfer must have the same id."""
     meta: SnapshotMeta
     terms: tuple[TermStart, ...] = ()
     """The terms in the sender's log up to the snapshot."""
@@ -77,7 +77,7 @@ class SnapshotAccept:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPiece:
-    """A chunk, numbered from 1. One without data is a keepalive, and has the position of the one before."""
+    """A chunk, numbered from 1. A piece without data is a keepalive, and repeats the previous position."""
 
     number: int
     position: bytes
@@ -103,7 +103,7 @@ class SnapshotResult:
 Frame: TypeAlias = SnapshotHeader | SnapshotAccept | SnapshotPiece | SnapshotEnd | SnapshotResult
 
 
-# Out ----------------------------------------------------------------------------------------------
+# Encoding -----------------------------------------------------------------------------------------
 
 
 def encode(frame: Frame) -> bytes:
@@ -151,7 +151,7 @@ _ENCODERS: Final[dict[type, tuple[str, Callable[[Any], Any]]]] = {
 }
 
 
-# In -----------------------------------------------------------------------------------------------
+# Decoding -----------------------------------------------------------------------------------------
 
 
 SMALL_FRAME_BYTES_MAX: Final = 64 * 1024

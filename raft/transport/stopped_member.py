@@ -1,7 +1,7 @@
 """Keeps the peer port open while a member's node is temporarily stopped and its process keeps running.
 
-A copy of its data directory would pass for a move if nobody answered at its address (copies.py). So this
-answers probes, and refuses everything else.
+If nothing answered at the member's address, a copy of its data directory would be mistaken for a move
+(copies.py). This server therefore answers probes, and refuses everything else.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ async def holding_address(
     node_id: NodeId,
     incarnation: int,
 ) -> AsyncIterator[int]:
-    """Answer as this member during the block. Its peers are told `reason`, and treat it as down.
-    Yields the run id that probes get. Raises ListenError."""
+    """Answer probes as this member during the block. Peers are refused with `reason`, and treat the member as
+    down. Yields the run id reported to probes. Raises ListenError."""
     found = codec.HandshakeReply(pb.REFUSAL_NONE, "", incarnation, secrets.randbits(64) or 1)
 
     async def answer_handshake(_: Any, context: Context) -> None:

@@ -1,9 +1,9 @@
 """Peers that are not in this member's configuration yet, but must be answered.
 
-A member may lag behind the configuration that contains its leader, or a candidate (dissertation 4.2.2). It
-must accept their messages and answer. So every sender that knows the cluster's id and advertises an address
-is accepted as an *unlisted peer*. Messages are also sent to it while it has a stream or a pipe to this
-member, and for a while after that.
+A member's configuration may not yet include its leader or a candidate (dissertation 4.2.2), but it must still
+accept and answer their messages. Any sender that knows the cluster id and advertises an address is therefore
+accepted as an *unlisted peer*. Messages are sent to it while it has an inbound stream or pipe, and for a
+grace period afterwards.
 
     unknown --handshake--> unlisted --set_peers names it--> peer
                              |--its last stream ends, and no new one comes in time--> forgotten
@@ -21,10 +21,10 @@ reaches the peer port and knows the cluster's id can
 * say that this member was rolled back (raft/runtime/membership/first_vote.py). It then has no vote until it
   has caught up with a leader.
 
-A refusal by an unlisted peer is not fatal to this member, because anybody could send one. There is one
-exception. A member that knows no other may be the first one of a cluster that has grown, with a wiped disk.
-Only unlisted peers can tell it that it is not the member they know, or is of another founding. It then stops.
-So does any initial member with `detects_second_cluster`, since all initial members may have lost their disks.
+A refusal from an unlisted peer is not fatal, because anyone could send one. The exception is a member that
+knows no peers: it may be the wiped first member of a cluster that has since grown. Only unlisted peers can
+report that its incarnation or founding mark is wrong, so it stops. So does any initial member with
+`detects_second_cluster`, since all initial members may have lost their disks.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raft.transport.address import check_address
 from raft.transport.interface import Peer
 
 UNLISTED_PEERS_MAX: Final = 16
-"""Enough for two whole clusters of seven. Members are unlisted only until this one's log has caught up."""
+"""Enough for two whole clusters of seven. Members are unlisted only until the local log catches up."""
 
 
 class _UnlistedPeer:
@@ -114,7 +114,7 @@ class UnlistedPeers:
                 unlisted.expiry = loop.call_later(self._grace_s, self._forget, hello.sender)
 
     def remove(self, node_id: NodeId) -> bool:
-        """Remove a peer that is listed now, or that was removed. Return whether it was here."""
+        """Remove a peer that is now listed or was removed from the cluster. Return whether it was present."""
         unlisted = self._peers.pop(node_id, None)
         if unlisted is not None and unlisted.expiry is not None:
             unlisted.expiry.cancel()
@@ -125,7 +125,7 @@ class UnlistedPeers:
             self.remove(node_id)
 
     def _oldest_idle(self) -> NodeId | None:
-        """Return the oldest one without a stream, or None if all have one."""
+        """Return the oldest unlisted peer without a stream, or None."""
         return next((node_id for node_id, unlisted in self._peers.items() if not unlisted.streams), None)
 
     def _forget(self, node_id: NodeId) -> None:
@@ -134,5 +134,5 @@ class UnlistedPeers:
 
 
 def _peer(hello: codec.Handshake) -> Peer:
-    # Its own name is not used: anybody could choose it, and it would be logged.
+    # Ignore the peer's own name, which is untrusted and would be logged.
     return Peer(hello.sender, "unlisted member", hello.addresses)

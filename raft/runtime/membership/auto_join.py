@@ -1,8 +1,8 @@
 """Automatic joining: `Discovery` runs the rules of join_rules.py at an empty member, and `JoinRequests` at
 the leader.
 
-Neither stores anything. If the empty member crashes after the leader has added it, and before it has stored
-its identity, its next process replaces that member.
+Neither persists anything. If the empty member crashes after the leader adds it but before it stores its
+identity, its next process replaces the added member.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ LISTEN_S: Final = 2.0
 every second."""
 
 ADDRESSES_MAX: Final = 256
-"""No more addresses are learned beyond this, since peers are untrusted."""
+"""Limit on discovered addresses, since peers are untrusted."""
 
 BARRIER_S: Final = 2.0
 """How long the leader may take to confirm its majority."""
@@ -44,7 +44,7 @@ PROMOTION_RETRY_S: Final = 1.0
 
 
 class Peers(Protocol):
-    """The network of an empty member. Both calls raise DescribeFailed."""
+    """The RPCs that an empty member makes. Both raise DescribeFailed."""
 
     async def describe(self, address: str) -> ClusterDescription: ...
 
@@ -61,19 +61,19 @@ class Discovery:
         self._peers = peers
         self._addresses = addresses_of(url for member in own.listed.values() for url in member.peer_urls)
         self._named_by: dict[str, int] = {}
-        """For each address that is known only from a member list: the id of that cluster."""
+        """The expected cluster id for each address that is known only from a member list."""
         self._founds_after_s = asyncio.get_running_loop().time() + LISTEN_S
 
     def learn(self, addresses: Iterable[str]) -> None:
-        """Ask these members too from now on."""
+        """Add these addresses to future discovery rounds."""
         for address in addresses:
             self._named_by.pop(address, None)
             if len(self._addresses) < ADDRESSES_MAX:
                 self._addresses.add(address)
 
     def _learn_members(self, cluster: ClusterDescription) -> None:
-        """Ask the members of `cluster` too from now on, but only about that cluster. Its list may be
-        outdated: that of a cluster which was made from a copy leads to the original."""
+        """Add the members of `cluster` to future rounds, accepting only responses for that cluster. The
+        member list may be stale: a cluster created from a copy still lists the original's addresses."""
         for address in sorted(addresses_of(url for each in cluster.members for url in each.peer_urls)):
             if address in self._named_by or address not in self._addresses:
                 self.learn([address])
@@ -85,8 +85,8 @@ class Discovery:
         return join_rules.is_obsolete(identity, self._own, await self._ask_all(self._peers.describe))
 
     async def step(self) -> Place | Decision:
-        """Ask all peers once. ASK_LEADER in the result has the leader's reason for not admitting this member.
-        WAIT has no reason while an initial member only listens."""
+        """Run one discovery round. An ASK_LEADER result carries the leader's reason for rejecting this
+        member. WAIT has no reason during an initial member's listening period."""
         answers = await self._ask_all(self._peers.describe)
         decision = join_rules.decide(self._own, answers)
         if isinstance(decision, Place) or not (self._own.auto_join or decision.step is Step.WAIT):
@@ -139,17 +139,17 @@ class Discovery:
 
 
 class JoinPolicy(Protocol):
-    """The application's part in admitting empty members. Both methods are called after a read barrier."""
+    """The application's hooks for admitting empty members. Both are called after a read barrier."""
 
     def refusal(self) -> str | None:
-        """Return why no member may join by itself, or None if they may."""
+        """Return the reason why auto-join is refused, or None if it is allowed."""
 
     def names(self) -> Mapping[NodeId, str]:
         """Return the names that present and former members have announced."""
 
 
 class JoinRequests:
-    """Answers the requests of empty members to a running node."""
+    """Handles join requests from empty members at a running node."""
 
     def __init__(self, node: Node, core: RaftView, driver: Driver, policy: JoinPolicy) -> None:
         self._node = node
@@ -158,8 +158,8 @@ class JoinRequests:
         self._policy = policy
 
     async def answer(self, request: JoinRequest) -> ClusterDescription | None:
-        """Return the cluster once the sender's addition is committed, and None unless this node leads a
-        majority. Raises JoinRefused otherwise."""
+        """Return the cluster description if the sender's addition is committed, or None if this node cannot
+        confirm its leadership. Otherwise raise JoinRefused."""
         node = self._node
         if node.leader != node.node_id:
             return None
@@ -178,7 +178,7 @@ class JoinRequests:
         raise JoinRefused("its addition is not committed yet")
 
     def _admit(self, request: JoinRequest) -> None:
-        """Check and append without yielding, so that no other change can come between."""
+        """Validate and append without yielding, so that no other change can interleave."""
         if refusal := self._policy.refusal():
             raise NotYet(refusal)
         cluster = self._driver.describe_cluster()
@@ -205,9 +205,9 @@ class JoinRequests:
 
 
 async def finish_joining(node: Node, name: str) -> None:
-    """Have `node` promoted once it has caught up, if it is a learner that joined by itself. Run this as a
-    task after every start. Raises Stopping."""
-    # By the committed configuration: a promotion that is only in the log may be rolled back.
+    """If `node` is an auto-joined learner, request its promotion once it has caught up. Run this as a task at
+    every startup. Raises Stopping."""
+    # Use the committed configuration: an uncommitted promotion may be rolled back.
     while node.node_id not in node.members or node.members[node.node_id].is_learner:
         try:
             await catch_up(node, is_learner=True, due_s=math.inf)

@@ -8,11 +8,11 @@
                entry, the change never happens, and is retried.
     leaving    The joint configuration is committed, and has yet to be left.
 
-What the caller learns at the deadline: a waiting change was certainly not made. The outcome of one that was
-asked for or appended is unknown, as is that of a half-done one; the caller can look at the members. It is
-also unknown if a snapshot replaces the log up to its index.
+At the deadline, a `waiting` change has definitely not been made. In any later state the outcome is unknown,
+and the caller can check the member list. The outcome is also unknown if a snapshot replaces the log up to the
+change's index.
 
-A node has only a few of these at a time, so a list will do.
+Few changes are pending at a time, so a list suffices.
 """
 
 from __future__ import annotations
@@ -60,10 +60,10 @@ class _Waiter:
     refused: RaftError | None = None
     """The last retryable refusal."""
     request_id: int = 0
-    """Not 0 if the leader was asked."""
+    """Nonzero while a request to the leader is in flight."""
     term: Term = 0
     index: LogIndex = 0
-    """Not 0 once it is appended."""
+    """Nonzero once the change is appended."""
     is_committed: bool = False
 
 
@@ -99,7 +99,6 @@ class MembershipChanges:
                 self._try(waiter)
 
     def answered(self, answer: ChangeAnswer) -> None:
-        """Handle the leader's reply."""
         for waiter in self.waiting:
             if waiter.request_id == answer.request_id:
                 waiter.request_id = 0
@@ -174,7 +173,8 @@ class MembershipChanges:
             )
 
     def _check_urls(self, waiter: _Waiter) -> None:
-        """Refuse peer URLs that another member has taken while the change waited, as by auto-join."""
+        """Reject peer URLs that another member acquired, for example by auto-join, while the change
+        waited."""
         effective = self._view.effective
         for newcomer in sorted(effective.members - waiter.known):
             taken = infos_of(effective)[newcomer].peer_urls

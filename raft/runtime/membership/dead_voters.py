@@ -1,7 +1,7 @@
 """Removes dead or displaced voters beyond `target_voters`. `removal` in join_rules.py decides.
 
-A removal is an ordinary change of the members, so a majority of the old voters must commit it. Nothing else
-is stored: after a crash or an election, the leader decides afresh.
+A removal is an ordinary membership change, so a majority of the old voters must commit it. Nothing else is
+persisted: after a crash or an election, the leader decides again.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ logger = logging.getLogger(__name__)
 class FailureDetector:
     """Measures at the leader how long each member has been silent. Valid only while this member leads.
 
-    Nothing is stored or handed over. A new leader counts from zero, so an election can only delay a removal.
-    Time is counted in ticks, so a pause of the leader's own process does not count as silence. A member that
-    keeps a connection is never silent, even if it sends no valid replies, as while it recovers lost entries.
+    Nothing is persisted or handed over. A new leader counts from zero, so an election can only delay a
+    removal. Time is counted in ticks, so a pause of the leader's process does not count as silence. A
+    connected member is never silent, even if it sends no valid replies, for example while recovering lost
+    entries.
     """
 
     def __init__(self, config: NodeConfig, core: RaftView, transport: Transport) -> None:
@@ -41,7 +42,7 @@ class FailureDetector:
         self._dead_ticks = max(config.dead_voter_timeout_s / config.tick_interval_s, self._silent_ticks)
         self._ticks = 0
         self._unheard_since: dict[tuple[Term, NodeId], int] = {}
-        """For members that have never answered this leader: when it first found them disconnected."""
+        """The tick at which each member that never responded to this leader was first seen disconnected."""
 
     def tick(self) -> None:
         self._ticks += 1
@@ -101,8 +102,8 @@ class DeadVoters:
             self._remove_one()
 
     def propose(self, change: MembershipChange) -> None:
-        """Append a change of this leader's own, which may remove members. Dead ones are counted once it is
-        committed. Raises ChangeRefused."""
+        """Append a leader-initiated change, which may remove members. Dead members are counted in `removals`
+        once it commits. Raises ChangeRefused."""
         if self._target:
             change = evictions.with_markers(change, self._core.view.membership.effective)
         dead = change.removes & self.detector.silent()
@@ -116,7 +117,7 @@ class DeadVoters:
                 "the dead member %x is removed: its machine can return only under a new id", node_id
             )
             self.removals = Removals(self.removals.total + 1, time.time())
-        # Back among the voters or learners, a member's removal was rolled back.
+        # If a member is a voter or learner again, its removal was rolled back.
         self._uncommitted = (self._uncommitted & view.committed.members) - (
             view.effective.voters | view.effective.learners
         )

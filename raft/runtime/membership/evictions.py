@@ -1,7 +1,7 @@
 """Distinguishes an eviction, the leader's own removal of a member, from an operator's removal (ADR 0046).
 
-The change that evicts a member also adds a marker to the removed ids of the configuration. The core
-takes it for one more id. Markers are stored, so their formula never changes.
+An eviction also adds a marker to the configuration's removed ids, which the core treats as an ordinary id.
+Markers are persisted, so their formula must never change.
 
     40 bits   a hash of the member's id, by which anybody recognizes the marker
     24 bits   a hash of its incarnation, by which its data directory recognizes the cluster
@@ -22,7 +22,6 @@ _ID_BITS: Final = 64 - _INCARNATION_BITS
 
 
 def marker(node_id: NodeId, incarnation: int) -> NodeId:
-    """Return the marker for the eviction of this member."""
     return _hash(node_id, _ID_BITS) << _INCARNATION_BITS | _hash(incarnation, _INCARNATION_BITS)
 
 

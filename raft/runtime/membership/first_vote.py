@@ -1,18 +1,18 @@
-"""Decides when a member that has just started may vote. It may have lost votes or acknowledged entries
-without knowing it.
+"""Decides when a newly started member may vote, given that it may have silently lost votes or acknowledged
+entries.
 
     restart (its log has entries):   once all other voters have answered, or an election timeout has passed
     bootstrap (it never had a log):  once all initial members have connected, or a leader has sent entries
 
-Restart: in every handshake, members tell each other which of the other's process starts they saw last
-(raft/storage/starts.py). A member whose peers remember a start that it does not know itself is recovering. A
-single voter has nobody to ask, and votes at once, unless its data directory was copied since the last start:
-the copy may be from a time when the cluster had one member. Then it waits once, for others that may know it.
+Restart: in every handshake, each member reports the last start id that it saw from the other
+(raft/storage/starts.py). A member enters recovery if a peer remembers a start id that the member has no
+record of. A sole voter has no peers to consult and votes immediately, unless its data directory was copied
+since the last startup. The copy may date from when the cluster had one member, so the voter waits once for
+later members to connect.
 
-Bootstrap: a wiped disk looks like a new one. If a majority could bootstrap a cluster, a member with a wiped
-disk and one that starts late could bootstrap it again, while the third has acknowledged writes. A member
-refuses a peer that it knows with another data directory, and the refused one exits
-(raft/transport/handshake.py).
+Bootstrap: a wiped disk looks like a new one. If a majority could bootstrap a cluster, a wiped member and a
+late member could bootstrap it again while the third holds acknowledged writes. A member rejects a peer that
+it knows with a different data directory, and the rejected peer exits (raft/transport/handshake.py).
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ WAIT_AFTER_COPY_S: Final = 15.0
 
 
 class FirstVote(StartMemory):
-    """Withholds a member's votes after its start. Owned by the driver; all methods run on the event loop's
-    thread."""
+    """Withholds a member's votes after startup. Owned by the driver, and used only on the loop's thread."""
 
     def __init__(self, config: NodeConfig, core: RawNode, directory: DataDirectory) -> None:
         self._core = core
@@ -46,7 +45,6 @@ class FirstVote(StartMemory):
         others = directory.members if is_new else membership.voters | membership.voters_outgoing
         self._awaited = set(others) - {config.node_id}
         self._logged_missing: tuple[str, ...] = ()
-        """The missing members that were logged last."""
         self._left_ticks = config.election_timeout_ticks
         is_copy = directory.starts.is_copied and not self._awaited
         if is_copy:
@@ -69,8 +67,8 @@ class FirstVote(StartMemory):
         return tuple(self._directory.members[node_id].name for node_id in sorted(self._awaited))
 
     def tick(self, connected: frozenset[NodeId]) -> None:
-        """Advance by one tick while the core withholds its votes. `connected`: members to which there is a
-        stream. Their handshakes have reported the last start id that they know of this member."""
+        """Advance one tick while the core withholds votes. `connected` are the members with an open stream,
+        whose handshakes have reported the last start id they saw from this member."""
         self._left_ticks -= 1
         were_awaited = bool(self._awaited)
         self._awaited -= connected
@@ -89,7 +87,7 @@ class FirstVote(StartMemory):
                 ", ".join(self._logged_missing),
             )
 
-    # What members remember of each other's starts
+    # StartMemory interface
 
     @property
     def own(self) -> int:
@@ -108,8 +106,8 @@ class FirstVote(StartMemory):
             self._core.report(DiskRolledBack())
 
     def disk_rolled_back(self) -> None:
-        """Record that this member's data directory is an older copy of itself, which the core learned from
-        its leader."""
+        """Record that the data directory was rolled back to an older copy, as the core learned from the
+        leader."""
         self._directory.record_rollback()
         self._warn("it has less than this member acknowledged to its leader")
 

@@ -1,8 +1,8 @@
 """Tracks the group for the driver: its members, membership changes and leadership transfers.
 
-The core decides all of this. Here its reports become connections and answers to waiting callers. The leader
-also makes one change that nobody asks for: it records in the configuration which data directory each member
-has.
+The core makes the decisions. This module turns its reports into connections and results for waiting callers.
+The leader also initiates one change itself: it records each member's incarnation (the id of its data
+directory) in the configuration.
 """
 
 from __future__ import annotations
@@ -43,20 +43,19 @@ class _Waiter(NamedTuple):
 
 
 class TransferWaiters:
-    """Waiting callers, each with the target it asked for. Owned by Group."""
+    """Callers waiting for a leadership transfer. Owned by Group."""
 
     def __init__(self) -> None:
         self._waiting: list[_Waiter] = []
 
     def wait(self, target: NodeId, term: Term, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
-        """Wait until `target` leads a later term than `term`, in which this node leads."""
+        """Wait until `target` is the leader of a term after `term`, this node's current term as leader."""
         future: asyncio.Future[None] = loop.create_future()
         self._waiting.append(_Waiter(future, target, term))
         return future
 
     def answer_ended(self, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> None:
-        """Resolve the transfers that have ended, given the leader known here and the target of the transfer
-        in progress."""
+        """Resolve finished transfers, given the known leader and the current transfer's target."""
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, []
@@ -132,10 +131,9 @@ class Group:
         self._connect()
         self._stop_if_removed()
 
-    # What the user asks
+    # Caller requests
 
     def change(self, change: MembershipChange, due_s: float) -> asyncio.Future[None]:
-        """Begin a change of the members. See MembershipChanges."""
         return self.changes.submit(change, due_s, asyncio.get_running_loop())
 
     def transfer(self, target: NodeId, reason: LeaderReason) -> asyncio.Future[None]:
@@ -152,7 +150,7 @@ class Group:
         return self._core.view.role is Role.LEADER and not voters.isdisjoint(self._transport.connected())
 
     def describe(self) -> ClusterDescription | None:
-        """Return what a new member needs to know in order to join; None as long as nothing is known here."""
+        """Return the description that a new member needs to join, or None if no members are known yet."""
         if not self.members.committed:
             return None
         core = self._core.view
@@ -165,11 +163,11 @@ class Group:
         )
 
     def record_incarnation(self, node_id: NodeId, incarnation: int) -> None:
-        """Record the incarnation of a member's data directory, which its handshake showed."""
+        """Record the incarnation that a member reported in its handshake."""
         if node_id in self.members.effective:
             self._greeted[node_id] = incarnation
 
-    # What the core reports
+    # Events from the core
 
     def membership_changed(self, view: MembershipView) -> None:
         """Handle a new effective or committed configuration."""
@@ -248,7 +246,7 @@ class Group:
             self._failed(MemberRemoved(REMOVED_TEXT))
 
     def _commit_incarnations(self) -> None:
-        """At the leader: record in the configuration which data directory each member has."""
+        """On the leader, record each member's incarnation in the configuration."""
         view = self.members.view
         is_quiet = view.effective_index == view.committed_index and not view.effective.is_joint
         if self._core.view.role is not Role.LEADER or not is_quiet:

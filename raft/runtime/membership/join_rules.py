@@ -1,6 +1,6 @@
 """The rules for admitting an empty member and removing a dead one, as pure functions (ADR 0042, 0046).
 
-The empty member asks its peers, and `decide` applies the first rule that fits:
+The empty member queries its peers, and `decide` applies the first matching rule ("found" means bootstrap):
 
     a cluster has its peer URLs under an id that never started    take that place, once enough voters confirm
     without auto-join
@@ -12,15 +12,16 @@ The empty member asks its peers, and `decide` applies the first rule that fits:
         all listed members are empty, and it knows of no others   found the cluster
     otherwise                                                     wait
 
-A leader that is asked confirms its majority, and checks the cluster token. Then `admission` applies the
-first rule that fits:
+On a join request, the leader confirms its majority and checks the cluster token. `admission` then applies the
+first matching rule:
 
     a member has this name and these URLs, and is silent          replace it, under a new id
     a member has this name or one of these URLs                   change nothing
     a member of this name was removed                             change nothing
     otherwise                                                     add a learner, which promotes itself
 
-With a target number of voters, a dead voter makes way for a new one. `admission_with_target` differs thus:
+With a target number of voters, a new member can replace a dead voter. `admission_with_target` adds these
+rules:
 
     a dead member has this name or one of these URLs              replace it, under a new id
     a member of this name was removed, but a voter is needed      go on, provisionally (spares.py)
@@ -29,9 +30,9 @@ With a target number of voters, a dead voter makes way for a new one. `admission
     the target is reached, and a voter may turn out to be dead    change nothing until that is known
     a learner that joined by itself is dead                       remove it with the same change
 
-And `removal` takes out a dead voter whenever there are more voters than the target, provided that those that
-answer are a majority, and that the ack policy remains possible without it. If all voters answer, it takes out
-the stand-in that a provisional voter displaces, or else the provisional voter.
+`removal` removes a dead voter whenever there are more voters than the target, provided that a majority is
+responding and the ack policy remains satisfiable. If all voters respond, it removes the stand-in that a
+provisional voter displaces, or else the provisional voter.
 """
 
 from __future__ import annotations
@@ -70,21 +71,21 @@ class EmptyMember:
     name: str
     peer_urls: tuple[str, ...]
     listed: Mapping[NodeId, InitialMember]
-    """The members to ask. If they found a cluster, they have these ids."""
+    """The members to query, keyed by the ids that they get if they bootstrap a cluster."""
     cluster_id: int
-    """The id of the cluster that they would found."""
+    """The id of the cluster that they would bootstrap."""
     node_id: NodeId
     """This member's key in `listed`, or NO_NODE."""
     may_found: bool
     auto_join: bool
     labels: Labels | None = None
-    """The labels that it will set for itself; None if it keeps those that it inherits."""
+    """The labels that the member will set for itself, or None to keep inherited labels."""
     cluster_token: str = field(default="", repr=False)
-    """Empty if it names none, and so joins a cluster with any token."""
+    """If empty, the member joins a cluster regardless of its token."""
 
 
 class Step(Enum):
-    """What an empty member does if no cluster has a place for it."""
+    """An empty member's next action if no cluster has added it."""
 
     FOUND = auto()
     ASK_LEADER = auto()
@@ -99,14 +100,14 @@ class Decision(NamedTuple):
 
 
 class Liveness(NamedTuple):
-    """What the leader knows of the members. One that is connected, but never answers, is in no group."""
+    """The leader's view of member liveness. A connected member that never responds is in none of the sets."""
 
     answering: frozenset[NodeId]
     """Heard within an election timeout, the leader included."""
     suspected: frozenset[NodeId] = frozenset()
     """Silent, but not yet for the dead-voter timeout, as far as this leader knows."""
     dead: tuple[NodeId, ...] = ()
-    """Silent for that long, the longest first."""
+    """Silent for at least the dead-voter timeout, longest first."""
     leader: NodeId = NO_NODE
 
 
@@ -152,8 +153,8 @@ def is_obsolete(identity: Identity, own: EmptyMember, answers: Answers) -> bool:
 
 
 def usable_incarnation(incarnation: int, name: str, answers: Answers) -> int:
-    """Return `incarnation`, or another one if the empty member was added with it, and removed as dead before
-    it learned of that. Its id follows from its incarnation, and a removed id is refused."""
+    """Return `incarnation`, or a new one if the member was added with it and evicted before learning so. The
+    member's id derives from its incarnation, and removed ids are rejected."""
     ids = {_joined_id(name, incarnation, promotes=promotes) for promotes in (False, True)}
     is_spent = any(not ids.isdisjoint(cluster.removed) for cluster in clusters_in(answers))
     return (_hash(f"{incarnation:x}") or 1) if is_spent else incarnation
@@ -168,7 +169,7 @@ def addresses_of(urls: Iterable[str]) -> set[str]:
 
 
 def _reason_to_wait(own: EmptyMember, answers: Answers) -> str | None:
-    """Return why the answers may not all come from this member's cluster; None if they do."""
+    """Return a reason to suspect that a response came from another cluster, or None."""
     begun = {
         at: each
         for at, each in answers.items()
@@ -194,7 +195,8 @@ def _added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Pl
 
 
 def _is_confirmed(place: Place, answers: Answers) -> bool:
-    """Whether a majority of the other voters lists the place. One alone may have missed a member's life."""
+    """Whether a majority of the other voters lists the added member. A single voter may have missed that the
+    member has already run."""
     others = [each for each in place.cluster.members if not each.is_learner and each.node_id != place.node_id]
     answered = {
         address
@@ -220,7 +222,7 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
             ):
                 who = f"member {member.node_id:x} of cluster {cluster.cluster_id:x}"
                 return Decision(Step.REFUSE_USED_ID, f"{who} was started before, with another data directory")
-            # A late initial member. It adopts another list only from a cluster that has begun. The initial
+            # A late initial member adopts a different member list only from a running cluster. The initial
             # members of a restored cluster must be restored too.
             is_late = is_founder and member.node_id not in started and not cluster.application
             if is_late and (not cluster.is_founding or (is_own and not own.may_found)):
@@ -250,7 +252,7 @@ def _obstacles_to_founding(own: EmptyMember, answers: Answers) -> list[str]:
         elif isinstance(answer, MemberEmpty) and answer.node_id != ids[address]:
             obstacles.append(f"{address} is not the founder that is listed there")
         agreed.add(ids[address])
-    # A member may have several addresses, of which one is enough.
+    # A member may have several addresses, and one response is enough.
     return obstacles + [
         str(answer)
         for address, answer in answers.items()
@@ -270,8 +272,8 @@ def admission(
 ) -> MembershipChange:
     """Return the change that admits an empty member. Raises NotYet with the reason if there is none.
 
-    `names`: those of present and former members, as far as they are known. `silent`: the members from which
-    the leader has not heard for SILENCE_ELECTION_TIMEOUTS.
+    `names` has the known names of current and former members. `silent` has the members that the leader has
+    not heard from for SILENCE_ELECTION_TIMEOUTS.
     """
     name, members = request.name, infos_of(current).values()
     old = next((each for each in members if overlap(each.peer_urls, request.peer_urls)), None)
@@ -300,7 +302,7 @@ def admission_with_target(
     target_voters: int,
     liveness: Liveness,
 ) -> MembershipChange:
-    """Like `admission`, for a cluster that is to have `target_voters` voters."""
+    """Like `admission`, for a cluster with a target number of voters."""
     members, dead = infos_of(current), _dead(current, liveness)
     named = {node_id for node_id in members if has_name(node_id, request.name, names)}
     located = {node_id for node_id, each in members.items() if overlap(each.peer_urls, request.peer_urls)}
@@ -329,8 +331,8 @@ def admission_with_target(
     if namesakes:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
     if not is_needed and (suspected := liveness.suspected & _started(current) & current.voters):
-        # If it became ready beside a voter that is about to be removed, the next replacement could begin too
-        # early.
+        # If the new member became ready while a voter is about to be removed, the next replacement could
+        # start too early.
         raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
     return change
 
@@ -338,8 +340,8 @@ def admission_with_target(
 def _displaces(
     addition: MembershipChange, current: Membership, namesakes: Sequence[NodeId], liveness: Liveness
 ) -> bool:
-    """Whether the learner in `addition` should get the vote of a running stand-in. `namesakes`: the former
-    members of its name. A machine that an operator has removed displaces nobody."""
+    """Whether the learner in `addition` should take over a running stand-in's vote. `namesakes` are the
+    former members with the same name. A machine removed by an operator never displaces a voter."""
     is_busy = current.is_joint or spares.provisional(current) - addition.removes
     if is_busy or not current.voters <= liveness.answering:
         return False
@@ -376,7 +378,7 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
 def _dead_voter_removal(
     current: Membership, dead: Sequence[NodeId], provisional: Sequence[NodeId]
 ) -> MembershipChange:
-    """Return the removal of one of `dead`, whose vote goes to one of `provisional` if there are any."""
+    """Return a change that removes one `dead` voter, and gives its vote to a `provisional` voter if any."""
     changes = [MembershipChange(removes=frozenset({i})) for i in dead if i in provisional or not provisional]
     successions = [
         (spare, spares.succession(current, spare, voter), voter)
@@ -410,13 +412,13 @@ def _started(current: Membership) -> set[NodeId]:
 
 
 def _dead(current: Membership, liveness: Liveness) -> list[NodeId]:
-    """Return the dead members. One that an operator has added is not dead before its first start."""
+    """Return the dead members. A member added by an operator cannot be dead before its first startup."""
     started = _started(current)
     return [node_id for node_id in liveness.dead if node_id in started]
 
 
 def _addition(request: JoinRequest, old: MemberInfo | None, labels: Labels) -> MembershipChange:
-    """Return the change that adds the sender: with the role of `old` and in its place, or as a learner."""
+    """Return the change that adds the sender, either replacing `old` in the same role or as a learner."""
     is_learner = old is None or old.is_learner
     node_id = _joined_id(request.name, request.incarnation, promotes=old is None or _joined_by_itself(old))
     ids = frozenset({node_id})
@@ -431,12 +433,12 @@ def _addition(request: JoinRequest, old: MemberInfo | None, labels: Labels) -> M
 
 
 def promotes_itself(member: MemberInfo, name: str) -> bool:
-    """Whether this is a learner that joined by itself. One that an operator has added stays a learner."""
+    """Whether `member` is an auto-joined learner. Learners added by an operator do not promote themselves."""
     return member.is_learner and member.node_id == _joined_id(name, member.incarnation, promotes=True)
 
 
 def _joined_by_itself(member: MemberInfo) -> bool:
-    """Like `promotes_itself`, whatever the member is called."""
+    """Like `promotes_itself`, but ignoring the member's name."""
     joined_id = _joined_id("", member.incarnation, promotes=True)
     return member.is_learner and member.node_id >> _NAME_BITS == joined_id >> _NAME_BITS
 
@@ -453,7 +455,7 @@ def founder_id(peer_urls: Iterable[str], token: str) -> NodeId:
 
 def token_digest(token: str, cluster: ClusterDescription) -> int:
     """Return the id that the first initial member of `cluster` would have with `token`, or 0 for no token.
-    It can be compared with the real id, and reveals no more than that does."""
+    The digest can be compared with the real id, and reveals no more about the token than that id does."""
     first = min(cluster.initial, key=lambda each: each.node_id, default=None)
     return founder_id(first.peer_urls, token) if token and first else 0
 
@@ -461,8 +463,8 @@ def token_digest(token: str, cluster: ClusterDescription) -> int:
 def check_token(request: JoinRequest, cluster: ClusterDescription, own_token: str) -> None:
     """Raise NotYet if the sender names a token that is neither the initial one nor the leader's `own_token`.
 
-    A restore gives the initial members new ids, and may not know the token. So there only the leader's can
-    refuse.
+    A restore assigns new ids to the initial members, possibly without knowing the token. A restored cluster
+    therefore rejects a token only if the leader has one of its own.
     """
     accepted = {0, token_digest(own_token, cluster), *(each.node_id for each in cluster.initial)}
     if request.token_digest not in accepted and (own_token or not cluster.application):
@@ -482,19 +484,19 @@ def id_with_name(node_id: NodeId, name: str) -> NodeId:
 
 
 def has_name(node_id: NodeId, name: str, names: Mapping[NodeId, str]) -> bool:
-    """Whether a member is called `name`: according to `names`, or else to an id from `id_with_name`."""
+    """Whether a member is called `name`, according to `names` or else to the name hash in its id."""
     return names[node_id] == name if node_id in names else id_with_name(node_id, name) == node_id
 
 
 def may_return(node_id: NodeId, name: str, removed: Sequence[NodeId]) -> bool:
-    """Whether the leader has evicted this member, and no operator has removed a namesake since. Its marker is
-    enough: that is committed one configuration before its id is among `removed`."""
+    """Whether the leader evicted this member, and no operator has since removed a member of the same name.
+    The eviction marker suffices: it is committed one configuration before the id appears in `removed`."""
     later = removed[removed.index(node_id) :] if node_id in removed else ()
     return evictions.are_evicted([node_id, *(each for each in later if has_name(each, name, {}))], removed)
 
 
 def retirement(node_id: NodeId, name: str) -> MembershipChange:
-    """Return the change after which an evicted member may not return: it records a namesake as removed."""
+    """Return a change that bars an evicted member from returning, by recording its name as removed."""
     return MembershipChange(retires=frozenset({id_with_name(_hash(f"retired {node_id:x}"), name)}))
 
 

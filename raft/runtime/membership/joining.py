@@ -5,11 +5,11 @@
 The new member is identified by its peer URLs. All progress is in the cluster's configuration and in the new
 data directory. So the calls may come in either order, and after a crash or a timeout the same call resumes.
 
-The new member asks for its own promotion, since only it knows when its state machine is up to date. It never
-takes an id under which a member has run, whose votes it would not know (known bug 47).
+The new member requests its own promotion, since only it knows when its state machine is up to date. It never
+reuses the id of a member that has run, because it would not know that member's votes (known bug 47).
 
-The seeds are the addresses that `join` is given. A directory that is already used may belong to another
-cluster than they do: `check_cluster` has the rule.
+Seeds are the addresses passed to `join`. An existing data directory may belong to a different cluster than
+the seeds; see `check_cluster`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 Answers: TypeAlias = Mapping[str, ClusterDescription | DescribeFailed]
-"""What each seed has answered, in the order in which the seeds were given."""
+"""Each seed's response, in seed order."""
 
 RETRY_INTERVAL_S: Final = 0.1
 ATTEMPT_S_MAX: Final = 5.0
@@ -66,7 +66,7 @@ _RACES: Final = frozenset({ChangeRefusal.ALREADY_MEMBER, ChangeRefusal.NOTHING_T
 
 
 class NotYet(RaftError):
-    """A retryable refusal: the other side has not done its part yet."""
+    """A retryable refusal: the other side of the join is not ready yet."""
 
     retryable = True
 
@@ -175,8 +175,8 @@ async def ask_seeds(config: NodeConfig, seeds: Sequence[str], timeout_s: float) 
 async def check_cluster(
     config: NodeConfig, directory: DataDirectory, members: Members, answers: Answers
 ) -> None:
-    """Raise WrongIdentity if a member that has just started belongs to another cluster than its seeds, which
-    gave `answers` before it started. The first case that applies decides:
+    """Raise WrongIdentity if a newly started member belongs to a different cluster than its seeds. `answers`
+    are the seeds' responses from before startup. The first matching case decides:
 
     1. A seed answers for this cluster, or is silent at the address of another of its members: accept. So one
        address that was reused cannot keep a whole cluster from restarting.
@@ -206,8 +206,8 @@ async def check_cluster(
 
 
 def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> bool:
-    """Whether `cluster` is that of `directory`. Its id is no proof: a program may give all its clusters the
-    same one, and a cluster that is founded again at the same addresses derives the same one."""
+    """Whether `directory` belongs to `cluster`. Equal cluster ids are not proof: a program may use one id for
+    all its clusters, and a cluster bootstrapped again at the same addresses derives the same id."""
     own = directory.identity
     founders = {member.node_id for member in cluster.initial}
     if cluster.cluster_id != own.cluster_id or founders != directory.members.keys():
@@ -240,7 +240,7 @@ def _wrong_cluster(directory: DataDirectory, is_alone: bool, conflict: str) -> W
 
 
 def place_of(urls: Sequence[str], clusters: Sequence[ClusterDescription]) -> Place:
-    """Find the place for a member with these URLs in descriptions of one cluster, of which some may be stale.
+    """Find the added but never started member with these URLs, in possibly stale descriptions of one cluster.
     Raises NotYet with the reason if there is none."""
     removed = {node_id for cluster in clusters for node_id in cluster.removed}
     used = started_ids(clusters) | {member.node_id for member in clusters[0].initial}
@@ -285,7 +285,7 @@ async def _retry(attempt: Callable[[float], Awaitable[T]], due_s: float, failure
     loop = asyncio.get_running_loop()
     while True:
         try:
-            # Even the last attempt gets enough time to tell the real reason.
+            # Give even the last attempt enough time to report the real reason.
             return await attempt(min(max(due_s - loop.time(), 1.0), ATTEMPT_S_MAX))
         except RaftError as error:
             is_race = isinstance(error, ChangeRefused) and error.refusal in _RACES

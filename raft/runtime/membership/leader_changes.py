@@ -11,8 +11,8 @@ from raft.core.ready import Role
 from raft.core.types import NodeId, Term
 
 ROLE_CHANGES_MAX: Final = 32
-"""The length of the history, which exists because an election is too short to poll for. One takes up to
-four."""
+"""Length of the role history, which is kept because elections are too short to observe by polling. An
+election takes up to four entries."""
 
 
 class LeaderChange(NamedTuple):

@@ -1,6 +1,6 @@
 """Checks whether a process that was refused as a copy is now at the member's listed address (ADR 0044).
 
-Such a process receives no entries, so its own log may lack the change of its address. It asks its peers.
+Such a process receives no entries, so its log may lack the address change. It queries its peers instead.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 
 
 async def listed_here(config: NodeConfig, directory: DataDirectory, members: Members) -> list[str]:
-    """Return this member's addresses in the newest member list that it or a peer has, if this process
-    advertises one of them. Otherwise return none."""
+    """Return this member's addresses from the newest member list known locally or to a peer, or an empty list
+    if this process advertises none of them."""
     identity = directory.identity
     peers = [address for peer in members.peers(NO_NODE)[0] for address in peer.addresses]
     clusters = clusters_in(await ask_seeds(config, peers, PROBE_TIMEOUT_S))

@@ -1,8 +1,8 @@
-"""Who the members are and where to reach them, read from the core's configurations.
+"""The members and their addresses, decoded from the core's configurations.
 
-The core carries a few bytes for each member and never looks at them. They hold the peer URLs and, as soon as
-another member has seen it, the incarnation of the data directory. So a member that comes back under its old
-id with another disk is refused even by members that were never connected to it (known bug 47).
+The core stores a few opaque bytes per member. They hold the peer URLs and, once another member has seen it,
+the data directory's incarnation. A member that returns under its old id with a different disk is therefore
+rejected even by members that never connected to it (known bug 47).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class MemberInfo:
     incarnation: int = 0
     """Identifies its data directory; 0 until another member has seen it."""
     is_learner: bool = False
-    """It gets the log, but has no vote."""
+    """A learner receives the log but does not vote."""
     labels: Labels = ()
     """(name, value) pairs, which rules of the ack policy refer to."""
 
@@ -69,7 +69,7 @@ def _stored_peer_urls(peer_urls: Iterable[str]) -> tuple[str, ...]:
 
 
 def encode_details(peer_urls: Iterable[str], incarnation: int = 0) -> bytes:
-    """Return what a configuration keeps of a member. Raises ValueError."""
+    """Encode a member's details for the configuration. Raises ValueError."""
     content: dict[str, object] = {"peer_urls": _stored_peer_urls(peer_urls)}
     if incarnation:
         content["incarnation"] = f"{incarnation:x}"
@@ -111,7 +111,7 @@ def infos_of(membership: Membership) -> dict[NodeId, MemberInfo]:
         try:
             urls, incarnation = decode_details(details.get(node_id, b""))
         except ValueError as error:
-            # Written by a newer program, or a broken one. The member counts all the same.
+            # Written by a newer or faulty program. The member still counts.
             logger.error("member %x has no address: %s", node_id, error)
             urls, incarnation = (), 0
         infos[node_id] = MemberInfo(
@@ -133,15 +133,15 @@ def logged_members(found: Inspection) -> dict[NodeId, MemberInfo]:
 
 
 def logged_owner(found: Inspection) -> MemberInfo | None:
-    """Return the member of a data directory, from the newest configuration in its log that lists it."""
+    """Return the data directory's own member, from the newest logged configuration that lists it."""
     own_id = found.directory.identity.node_id if found.directory is not None else NO_NODE
     listing = [membership for _, membership in found.memberships() if own_id in membership.members]
     return infos_of(listing[-1])[own_id] if listing else None
 
 
 class Members:
-    """The members of this node's group, as of the core's last report. `moved` has further addresses at which
-    members may be, besides those in the configuration."""
+    """The group's members as of the core's last report. `moved` has extra addresses to try, besides those in
+    the configuration."""
 
     def __init__(
         self,
@@ -156,11 +156,10 @@ class Members:
         self._initial = infos_of(initial_membership(initial))
         self._all: dict[NodeId, MemberInfo] = {}
         self._former: dict[NodeId, MemberInfo] = {}
-        """The latest former members. One of them may still lead."""
+        """The most recently removed members, one of which may still be the leader."""
         self.update(view)
 
     def update(self, view: MembershipView) -> None:
-        """Update from the core's report."""
         before = self._all
         self.view = view
         self.committed: Mapping[NodeId, MemberInfo] = infos_of(view.committed)
@@ -217,11 +216,12 @@ class Members:
     def describe(
         self, cluster_id: int, application: bytes, seen: Mapping[NodeId, int], *, has_begun: bool
     ) -> ClusterDescription:
-        """Return what a new member needs to know in order to join. `seen`: the incarnations that this member
-        has met, which the configuration may not have yet. `has_begun`: whether it has a term or an entry.
+        """Return the description that a new member needs to join. `seen` has the incarnations seen in
+        handshakes, which the configuration may still lack. `has_begun` is whether this member has a term or
+        an entry.
 
-        A single voter also reports its uncommitted configuration. To commit the addition of a second voter,
-        that one must run, and nobody else could roll back the log of the only voter.
+        A sole voter reports even its uncommitted configuration. The addition of a second voter cannot commit
+        until that voter runs, and no other member can roll back the sole voter's log.
         """
         members = self.effective if len(self.view.committed.voters) == 1 else self.committed
         return ClusterDescription(

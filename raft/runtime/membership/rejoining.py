@@ -1,7 +1,7 @@
-"""Rejoins a member whose data directory is unusable to its cluster, under a new id (ADR 0047).
+"""Lets a member with an unusable data directory rejoin its cluster under a new id (ADR 0047).
 
-It leaves the directory as it is, and asks like an empty member (join_rules.py), but it never founds a cluster
-and asks only its own. It applies the first rule that fits:
+The member leaves the directory untouched and runs discovery like an empty member (join_rules.py), except that
+it never bootstraps, and joins only its former cluster. The first matching rule applies:
 
     no peer answers for the directory's cluster          wait; refuse if it knows that it was removed
     it was evicted (evictions.py), and not retired       ask the leader, which admits it once it is needed
@@ -10,8 +10,8 @@ and asks only its own. It applies the first rule that fits:
     no member has dialled it yet                         wait: its URL may lead to another process
     otherwise                                            ask the leader to replace the member at its URLs
 
-The leader answers with a place only once the replacement is committed, which takes a majority without the old
-member. From then on the cluster does not need the directory.
+The leader returns a Place only once the replacement is committed, which requires a majority without the old
+member. From then on the cluster no longer needs the directory.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from raft.transport.interface import ClusterDescription, DescribeFailed
 class Rejoining(Discovery):
     """The state machine of a rejoin. Call `step` until it returns a Place, or REFUSE_NOT_ADDED.
 
-    `is_removed` is set if the old member was told of its removal. `obstacle` returns why this member could
-    not join now, or None. It is called before each request to the leader. `logged_urls` are the members' peer
+    `is_removed` is set if the old member was notified of its removal. `obstacle` is called before each
+    request to the leader, and returns a reason not to join now, or None. `logged_urls` are the members' peer
     URLs according to the old directory.
     """
 
@@ -61,16 +61,17 @@ class Rejoining(Discovery):
         self._has_met_cluster = False
         self._is_dialled = False
         self.was_evicted = False
-        """Whether it was found to be evicted, with no successor at its peer URLs."""
+        """Whether discovery showed that the member was evicted and has no successor at its peer URLs."""
         logged_urls = logged_urls or {}
         self._may_be_copy = not overlap(logged_urls.get(self._old.node_id, own.peer_urls), own.peer_urls)
-        """At another address, only its settings can show that it is meant for the directory's cluster."""
+        """True if the address has changed. Only the configured seeds can then confirm that this process is
+        meant for the directory's cluster."""
         self._seeds = self._others()
         for urls in (old.founder_urls, *logged_urls.values()):
             super().learn(addresses_of(urls))
 
     def learn(self, addresses: Iterable[str]) -> None:
-        """Record that the member at `addresses` has dialled this process, and ask it too from now on."""
+        """Record that the member at `addresses` dialled this process, and add it to future rounds."""
         self._is_dialled = True
         super().learn(addresses)
 
@@ -121,14 +122,14 @@ class Rejoining(Discovery):
 
 
 def _is_evicted(old_id: NodeId, name: str, clusters: Sequence[ClusterDescription]) -> bool:
-    """Whether the old member may return by itself, according to the newest description."""
+    """Whether the old member may rejoin automatically, according to the newest description."""
     removed = max(clusters, key=lambda each: (len(each.removed), each.applied_index)).removed
     return may_return(old_id, name, removed)
 
 
 def _has_met(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:
-    """Whether a cluster that has begun lists one of these data directories, and contradicts none. Ids prove
-    nothing: a cluster that is founded again with the same settings has the same ones."""
+    """Whether a running cluster lists at least one of these incarnations and contradicts none. Ids are not
+    proof: a cluster bootstrapped again with the same settings has the same ids."""
     both = [each for each in cluster.members if each.incarnation and each.node_id in incarnations]
     return {each.incarnation == incarnations[each.node_id] for each in both} == {
         True
@@ -138,8 +139,8 @@ def _has_met(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) ->
 def _without_place(
     old_id: NodeId, peer_urls: Sequence[str], clusters: Sequence[ClusterDescription], is_removed: bool
 ) -> Decision | None:
-    """Return what to do unless the old member, or a successor that has started, is listed at `peer_urls`.
-    Some of the descriptions may be stale."""
+    """Return None if the old member or a started successor is listed at `peer_urls`, and otherwise the next
+    step. Some descriptions may be stale."""
     removed = {node_id for cluster in clusters for node_id in cluster.removed}
     here = {m.node_id for cluster in clusters for m in cluster.members if overlap(m.peer_urls, peer_urls)}
     if is_removed or old_id in removed:

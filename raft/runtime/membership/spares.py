@@ -1,11 +1,11 @@
-"""Decides which voter a spare replaces while all voters run. Pure functions, for join_rules.py (ADR 0046).
+"""Pure functions that choose which running voter a spare replaces. Used by join_rules.py (ADR 0046).
 
-A *spare* is a machine that has returned after its eviction. It joins provisionally: once it votes, the leader
-evicts a dead voter, or else the one that `displaced` names, or else the spare again. So it never enlarges the
-cluster. If it takes the vote of a member with other labels, it is a stand-in for those labels. A new
-machine that is not in the zone of a dead voter joins in the same way.
+A *spare* is a machine that returns after being evicted. It joins provisionally: once it is a voter, the
+leader evicts a dead voter, or else the voter chosen by `displaced`, or else the spare itself. The cluster
+therefore never grows. A spare that takes the vote of a member with different labels is a *stand-in* for those
+labels. A new machine outside a dead voter's zone joins in the same way.
 
-Both facts are stored in the member's details, so a new leader carries on.
+The provisional and stand-in status is stored in the member's details, so it survives a leader change.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from raft.runtime.membership.tolerance import survives_more, zone_label_names
 
 
 class SpareStatus(NamedTuple):
-    """Whether a member's vote is provisional, and whom it stands in for. The names of the fields are
-    stored."""
+    """Whether a member's vote is provisional, and which labels it stands in for. Field names are
+    persisted."""
 
     is_provisional: bool = False
     stands_in_for: Labels | None = None
@@ -45,7 +45,7 @@ def status_of(current: Membership, node_id: NodeId) -> SpareStatus:
 
 
 def with_status(details: bytes, status: SpareStatus) -> bytes:
-    """Return a member's details with `status` in place of their present one."""
+    """Return a member's details with the spare status replaced by `status`."""
     content = {key: value for key, value in json.loads(details).items() if key not in SpareStatus._fields}
     content |= {
         key: value for key, value in status._asdict().items() if value != SpareStatus._field_defaults[key]
@@ -54,7 +54,7 @@ def with_status(details: bytes, status: SpareStatus) -> bytes:
 
 
 def provisional(current: Membership) -> frozenset[NodeId]:
-    """Return the members that have joined provisionally, and have not taken anybody's vote yet."""
+    """Return the members that joined provisionally and have not yet replaced a voter."""
     return frozenset(node_id for node_id in current.members if status_of(current, node_id).is_provisional)
 
 
@@ -73,8 +73,8 @@ def succession(current: Membership, spare: NodeId, voter: NodeId) -> SpareStatus
 def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced | None:
     """Return the running stand-in that should give its vote back to the member `spare`, if any.
 
-    One does if the voters lack the labels of `spare`, unless the cluster would then survive less. The leader
-    is the last choice.
+    A stand-in is displaced if the voters lack the labels of `spare`, unless that would reduce fault
+    tolerance. The leader is chosen last.
     """
     joining = provisional(current) | {spare}
     voters = current.voters - joining

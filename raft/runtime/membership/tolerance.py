@@ -1,7 +1,7 @@
-"""Computes how many failures of members and zones a configuration tolerates. Pure functions.
+"""Pure functions that compute how many member and zone failures a configuration tolerates.
 
-A zone is the set of members with one value of the label `zone`, or of a label that the ack policy names.
-Other labels may mean anything, so they are not interpreted.
+A zone is the set of members that share a value of the `zone` label, or of a label named in the ack policy.
+Other labels are not interpreted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ ZONE_LABEL: Final = "zone"
 
 
 class Tolerance(NamedTuple):
-    """How many more members can fail, whichever they are. Negative if too many have failed already."""
+    """How many more arbitrary members can fail. Negative if too many have already failed."""
 
     majority: int
     policy: int
@@ -46,7 +46,7 @@ def zone_label_names(membership: Membership) -> set[str]:
 
 
 def zones_of(membership: Membership) -> dict[str, dict[str, set[NodeId]]]:
-    """Return the members of each zone, by the name of the label and then by its value."""
+    """Return the members of each zone, keyed by label name and then by value."""
     names = zone_label_names(membership)
     zones: dict[str, dict[str, set[NodeId]]] = {}
     for node_id, labels in membership.labels:
@@ -57,8 +57,8 @@ def zones_of(membership: Membership) -> dict[str, dict[str, set[NodeId]]]:
 
 
 def survives_more(one: Membership, other: Membership) -> bool:
-    """Whether `one` comes closer than `other` to surviving some loss, and is no worse for any. Both must have
-    the labels of all members of either. False if the zone of a voter is unknown."""
+    """Whether `one` tolerates some failure better than `other`, and none worse. Both must include the labels
+    of all members of either. False if any voter's zone is unknown."""
     zones = zones_of(one).values()
     if any((one.voters | other.voters).difference(*by_value.values()) for by_value in zones):
         return False

@@ -1,12 +1,12 @@
-"""Keeps the order of the calls: proposals that succeed are applied in that order, except for urgent ones.
+"""Ensures that successful proposals are applied in call order, except for urgent proposals.
 
-A leader appends in the order of arrival, so only a retry could break it. Therefore:
+A leader appends in arrival order, so only a retry can reorder proposals. Therefore:
 
-* Nothing is offered to the core while an earlier proposal waits for its retry, or for the proof of its loss.
-* A retry waits while later proposals are in flight. It is given up (Overtaken) if one of them is applied, or
-  if a live leader leaves them unanswered for long.
-* Nothing follows a retry at a leader that is handing over until it is answered. If the handover fails, that
-  leader could refuse the retry and accept what follows.
+* Nothing is offered to the core while an earlier proposal awaits its retry, or proof that it was lost.
+* A retry waits while later proposals are in flight. It fails with Overtaken if one of them is applied, or if
+  a live leader does not respond to them for too long.
+* After a retry is sent to a leader that is transferring leadership, nothing follows until the response
+  arrives. If the transfer fails, that leader could reject the retry and accept later proposals.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raft.core.types import Term
 from raft.runtime.proposals.pending import Batch, Proposal, UrgentProposals
 
 ORDER_WAIT_TIMEOUTS: Final = 2
-"""For how many election timeouts the queue waits for proposals that may be lost silently. A follower notices
-a dead leader within this time."""
+"""How many election timeouts the queue waits for proposals that may have been lost silently. A follower
+detects a dead leader within this time."""
 
 
 class CallOrder:
@@ -43,9 +43,9 @@ class CallOrder:
         self._overtaken_below = 0
         """Proposals with a lower sequence number can no longer be retried in order."""
         self.handover_term: Term = 0
-        """The last term whose leader has refused a batch because it was handing over."""
+        """The last term whose leader rejected a batch because of a leadership transfer."""
         self._probe: Batch | None = None
-        """The latest retry at that leader."""
+        """The latest retry sent to that leader."""
         self._wait_ticks = 0
         self._wait_ticks_max = ORDER_WAIT_TIMEOUTS * election_timeout_ticks
 
@@ -79,7 +79,7 @@ class CallOrder:
                 self._overtaken_below = self._last_offered
 
     def _awaits_new_term(self) -> bool:
-        """Whether proposals are in flight whose leader is gone. The next leader's first entry settles
+        """Whether proposals sent to a former leader are in flight. The next leader's first entry settles
         them."""
         return bool(self._in_flight) and next(iter(self._in_flight)).term != self._leader_term()
 

@@ -1,16 +1,15 @@
 """Group commit across members: lets their commands share one replication round, if the callers can wait.
 
-A round costs every member a sync and several messages, however much is in it. Members that each propose a
-batch, wait for it, and then propose the next one would take turns: three members, three rounds. So the leader
-holds a batch back until the members of the last round have proposed again, but no longer than the batch's
-maximum delay (`patience_s` of Node.propose). They then get their results together, and propose again
-together.
+A round costs every member a sync and several messages, regardless of its size. Members that each propose a
+batch and wait for it before proposing the next would take turns, using one round each. The leader therefore
+holds a batch until all members of the last round have proposed again, up to the batch's maximum delay
+(`patience_s` of Node.propose). Those members then get their results together and stay in step.
 
     no batch --one arrives--> gathering --all have come, or a delay expires--> the core gets all, in order
 
-Most batches allow no delay. Such a batch starts the round immediately, together with the held ones. After a
-wait that timed out, the next round waits for nobody. Otherwise two members could wait for each other forever,
-and always miss each other by the same margin.
+Most batches allow no delay, and start the round immediately along with any held batches. After a wait times
+out, the next round does not wait. Otherwise two members could keep missing each other by the same margin
+forever.
 
 To Raft this is only a slow network: a held batch is in no log, and is lost if this process crashes.
 """
@@ -26,16 +25,16 @@ from raft.core.messages import Propose
 from raft.core.types import NodeId
 
 BATCH_DELAY_S_MAX: Final = 0.05
-"""No batch waits longer, whatever its sender allows: callers would notice a longer delay."""
+"""Upper limit on the delay that a sender may allow. Callers would notice a longer one."""
 HELD_MAX: Final = 64
-"""The most forwarded batches to hold back. That many are worth a round of their own."""
+"""Maximum forwarded batches to hold. This many justify a round by themselves."""
 FORGOTTEN_S: Final = 0.1
-"""After this long without a round, the next one waits for nobody: rounds are too rare to be worth sharing."""
+"""After this long without a round, the next round does not wait: rounds are too rare to be worth sharing."""
 
 
 class SharedRounds:
-    """The batches that wait for the next round. The driver of a leader owns it. `wake` is called when a
-    batch's maximum delay has expired."""
+    """Batches held for the next round. Owned by the leader's driver. `wake` is called when a batch's maximum
+    delay expires."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -56,8 +55,7 @@ class SharedRounds:
         self.add_member(batch.sender, batch.max_batch_delay_us / 1e6)
 
     def add_member(self, member: NodeId, max_batch_delay_s: float) -> None:
-        """Record that a member has a batch for the next round, which may be delayed by up to
-        `max_batch_delay_s`."""
+        """Record that `member` has a batch for the next round, which may wait up to `max_batch_delay_s`."""
         self.present.add(member)
         if not max_batch_delay_s or len(self._held) >= HELD_MAX:
             self._is_due = True

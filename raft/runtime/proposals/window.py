@@ -1,17 +1,17 @@
 """Flow control for proposals: how many bytes one member may have in flight, and which ones to shed.
 
-A proposal that has entered the log cannot be taken back. Without a limit, a burst on a thin link would fill
-the log with proposals that time out before they are committed, and the link would carry nothing else. So
-proposals wait outside the log, where they can still be refused, and the window admits about as much as the
-cluster commits in one *period*, an election timeout:
+A proposal cannot be withdrawn once it is in the log. Without a limit, a burst on a low-bandwidth link would
+fill the log with proposals that time out before they commit, and starve all other traffic. Proposals
+therefore wait outside the log, where they can still be rejected, and the window admits about as much as the
+cluster commits in one *period* (an election timeout):
 
     window = `bytes_min` + the bytes that were applied during the last period
 
-It doubles with each round trip while the cluster keeps up, like the slow start of TCP. It is full only if a
-proposal takes about a period or longer. Then the rate at which it drains tells how long the queue will take.
+Like TCP slow start, the window doubles every round trip while the cluster keeps up. It fills only if a
+proposal takes about a period or longer. Its drain rate then predicts the queueing delay.
 
-A forwarded batch may be lost without notice. It leaves the window when a later one is applied. So that there
-is a later one, a full window that does not drain admits a single proposal now and then.
+A forwarded batch may be lost silently, and then leaves the window only when a later batch is applied. To
+ensure that a later batch exists, a stuck window occasionally admits a single proposal as a probe.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ MEASURED_PERIODS: Final = 4
 """The drain rate is an average over at most this many periods."""
 
 SHED_INTERVAL_S: Final = 0.2
-"""How often the proposals that wait for the window are compared with their deadlines."""
+"""How often proposals queued behind the window are checked against their deadlines."""
 SHED_MARGIN: Final = 1.25
-"""A proposal is refused unless it has this many times its estimated duration left. One that times out in the
-log has used the link for nothing."""
+"""A proposal is shed unless its remaining time is at least this multiple of its estimated duration. A
+proposal that times out in the log has wasted bandwidth."""
 
 
 class ProposalWindow:
@@ -45,7 +45,7 @@ class ProposalWindow:
         self._applied = deque([0] * period_ticks)
         """The bytes applied in each tick of the last period."""
         self._drained: deque[int] = deque(maxlen=MEASURED_PERIODS * period_ticks)
-        """The same since the window has been full and draining."""
+        """The bytes applied in each tick since the full window began to drain."""
         self._is_draining = False
         self._stuck_ticks = 0
         self._probe_ticks = period_ticks
@@ -70,7 +70,7 @@ class ProposalWindow:
         self.in_flight_bytes += batch.size
 
     def applied(self, batch: Batch) -> None:
-        """Grow by a batch that was applied. The batches before it are no longer in flight either."""
+        """Grow the window by an applied batch, and stop counting it and all earlier batches."""
         while batch in self._in_flight:
             self.remove(next(iter(self._in_flight)))
         self._applied[-1] += batch.size
@@ -78,13 +78,12 @@ class ProposalWindow:
         self._stuck_ticks, self._probe_ticks = 0, self._period_ticks
 
     def remove(self, batch: Batch) -> None:
-        """Stop counting a batch, if it is still counted."""
         if batch in self._in_flight:
             del self._in_flight[batch]
             self.in_flight_bytes -= batch.size
 
     def tick(self, *, has_queue: bool) -> None:
-        """Advance by one tick. `has_queue` says whether proposals wait for room in the window."""
+        """Advance one tick. `has_queue` is whether proposals are queued behind the window."""
         applied_bytes = self._applied[-1]
         self._applied.append(0)
         self._size_bytes -= self._applied.popleft()
@@ -98,7 +97,7 @@ class ProposalWindow:
         self._is_draining = self._is_draining or applied_bytes > 0
 
     def forget_rate(self) -> None:
-        """Measure anew, from the next batch that is applied. A pause says nothing about the link."""
+        """Restart the rate measurement at the next applied batch. A pause does not reflect link speed."""
         self._is_draining = False
         self._drained.clear()
 

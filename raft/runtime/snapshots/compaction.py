@@ -1,12 +1,12 @@
 """Decides when the log is compacted, and how far.
 
-The log may lose only what the state machine has flushed, and keeps what follows a snapshot that is being
-sent. If the state machine cannot make snapshots, the whole log stays: a member that is far behind needs it.
+Only entries that the state machine has flushed may be dropped, and entries after an outgoing snapshot are
+kept. If the state machine does not support snapshots, the whole log is kept for members that fall far behind.
 
-Otherwise the log has two limits. Beyond `log_bytes_min` it keeps only entries that a member may still need,
-and beyond `log_bytes_max` not even those. The leader knows what each member needs. A follower may become the
-leader, so it keeps everything while any member is disconnected. So does a sole voter: if its state is
-damaged, only its log can rebuild that.
+Otherwise two limits apply. Beyond `log_bytes_min`, only entries that a member may still need are kept. Beyond
+`log_bytes_max`, those are dropped too. The leader knows what each member needs. A follower may become the
+leader, so it keeps everything while any member is disconnected. A sole voter also keeps everything, because
+only its log can rebuild a corrupt state.
 """
 
 from __future__ import annotations
@@ -30,8 +30,7 @@ from raft.runtime.state_machine import has_checkpoints
 REPLAY_BYTES_MAX: Final = 16 * 1024 * 1024
 """The longest log that an empty member replays. Beyond that it gets a checkpoint."""
 CHECK_INTERVAL_S: Final = 1.0
-"""The interval of periodic compactions. Each flush triggers one too, but members also catch up between
-flushes."""
+"""The interval of periodic compaction. Flushes also trigger it, but members catch up between flushes too."""
 
 
 class LogCompaction(Plugin):
@@ -63,7 +62,7 @@ class LogCompaction(Plugin):
         return min(self._configured_bytes_min or self._bytes_max, self._bytes_max)
 
     def start(self) -> None:
-        """Flush the state that the start has found, if that lets a log which is too long be compacted."""
+        """Flush the state found at startup, if that allows an oversized log to be compacted."""
         applied_index = self._parts.core.view.applied_index
         if self._snapshots is not None and self._parts.log.compactable_index(applied_index, self._bytes_min):
             self._flush()
@@ -76,7 +75,7 @@ class LogCompaction(Plugin):
         self._compact_to_size(self._bytes_max)
 
     def after_tick(self, now_s: float) -> None:
-        """Report a log that has become long, and drop what was kept for a member that has caught up."""
+        """Report a long log to the core, and drop entries kept for members that have caught up."""
         if now_s < self._next_check_s or self._snapshots is None or self._snapshots.installer.is_busy:
             return
         self._next_check_s = now_s + CHECK_INTERVAL_S
@@ -96,8 +95,8 @@ class LogCompaction(Plugin):
             self._failed(error)
 
     def compact_through(self, index: LogIndex) -> None:
-        """Begin whatever is still needed to drop the entries up to `index`: seal their segment, flush the
-        state machine, and compact. The caller repeats this until they are gone."""
+        """Start the remaining steps to drop entries up to `index`: seal their segment, flush the state
+        machine, and compact. The caller repeats this until the entries are gone."""
         if self._snapshots is None or self._snapshots.installer.is_busy or self._is_stopped:
             return
         core = self._parts.core.view
@@ -108,7 +107,6 @@ class LogCompaction(Plugin):
             self._flush()
 
     def keep(self, bytes_max: int) -> None:
-        """Change how much of the log is kept."""
         is_less = bytes_max < self._bytes_max
         self._bytes_max = bytes_max
         if is_less and not self._is_stopped:
@@ -119,7 +117,7 @@ class LogCompaction(Plugin):
             return
         flushed_index, past_terms = self._applier.flushed_index, self._parts.directory.terms
         pin = self._snapshots.sender.pin or Pin(flushed_index, 0)
-        # If more is written during a snapshot than the snapshot has, the member cannot catch up anyway.
+        # If writes during a transfer exceed the snapshot's size, the member cannot catch up anyway.
         is_short_of_space = self._bytes_max < self._configured_bytes_max
         pinned_bytes_max = 2 * self._bytes_max + (0 if is_short_of_space else pin.sent_bytes)
         save_terms = partial(past_terms.record, past_terms.through(flushed_index, self._parts.log))
@@ -131,7 +129,7 @@ class LogCompaction(Plugin):
         self._writer.maybe_compact(limits, save_terms)
 
     def _unneeded_index(self) -> LogIndex:
-        """Return up to which entry no member needs the log, as far as is known here."""
+        """Return the highest index that no member is known to need."""
         core = self._parts.core.view
         membership = core.membership.effective
         absent = set(membership.members) - self._parts.transport.connected() - {core.node_id}

@@ -6,11 +6,11 @@
               |                                     the log writer lets the log start after the snapshot
               '--> not needed: discarded
 
-The core decides whether the snapshot also replaces the log. If so, the append that says this, and all that
-follow, are held back until the state is switched: a log that starts after the end of its state could not be
-replayed. If not, a snapshot is only of use if the state here is lost; then the log stays.
+The core decides whether the snapshot also replaces the log. If so, the append that resets the log and all
+later appends are held until the state is switched, because a log that starts after its state ends cannot be
+replayed. Otherwise the snapshot is useful only if the local state is lost, and the log is kept.
 
-What each crash leaves (the state machine's own steps are atomic):
+On-disk state after a crash in each phase (the state machine's own steps are atomic):
 
     offered, finishing      the old state; the state machine removes what has arrived
     intent written,         the old state, and an intent record (`installing.json`) for an index that it does
@@ -19,8 +19,8 @@ What each crash leaves (the state machine's own steps are atomic):
                             and the next start resets the log to begin after the snapshot (startup.py)
     marked                  the new state and the log after it; the intent record is removed
 
-The results of the skipped entries are never seen here. So a caller whose proposal may be among them cannot be
-given one (Proposals.skipped). Linearizable reads proceed as if the entries had been applied.
+Skipped entries are never applied locally, so a proposal that may be among them gets no result
+(Proposals.skipped). Linearizable reads proceed as if the entries had been applied.
 """
 
 from __future__ import annotations
@@ -124,11 +124,11 @@ class Installer(Plugin):
     def lose_state(self) -> None:
         """Apply nothing more until a snapshot is installed."""
         self.is_lost = self._applier.is_suspended = True
-        # Whatever index it claims, none of it can be used. So no part of the log may be dropped.
+        # The state is unusable whatever index it claims, so no part of the log may be dropped.
         self._applier.flushed_index = 0
 
     def keep_state(self) -> None:
-        """Stop waiting for a snapshot, and apply the log to the state that is there."""
+        """Stop waiting for a snapshot, and apply the log to the existing state."""
         self.is_lost = self._applier.is_suspended = False
         self._wake()
 
@@ -138,20 +138,20 @@ class Installer(Plugin):
 
     @property
     def needed_index(self) -> LogIndex:
-        """The lowest index of a state that can replace a lost one. If it was the log that lost its tail
-        (startup.py), the state here may be the newest there is, and must not be replaced by an older one."""
+        """The lowest snapshot index that can replace the lost state. If the log lost its tail (startup.py),
+        the local state may be the newest in the cluster, and must not be replaced by an older state."""
         own_index = 0 if getattr(self._machine, "is_lost", False) else self._machine.applied_index
         return max(self._log.first_index - 1, own_index, self._core.view.applied_index, 1)
 
     def is_wanted(self, meta: SnapshotMeta) -> bool:
-        """Whether the snapshot would be of use. The answer may change until it has arrived."""
+        """Whether the snapshot is needed. This may change before the transfer completes."""
         if self.is_lost:
             return meta.index >= self.needed_index
         return meta.index > self._core.view.commit_index
 
     def compare(self, sender: NodeId, terms: TermHistory) -> LogsDiverged | None:
-        """Return None if `sender`, which offers a snapshot, has everything that is committed here, as far as
-        the terms of its log tell. If not, stop this node and return the error."""
+        """Check by term history that the snapshot's `sender` has every locally committed entry. Return None
+        if so. Otherwise stop this node and return the error."""
         own = self._intents.terms.through(self._core.view.commit_index, self._core.view.log)
         index = own.first_difference(terms)
         if not index:
@@ -161,8 +161,8 @@ class Installer(Plugin):
         return error
 
     def offer(self, meta: SnapshotMeta, terms: TermHistory, sink: SnapshotSink) -> asyncio.Future[Outcome]:
-        """Take ownership of a received snapshot that is complete and durable. `terms`: of the log that led to
-        it. The future says what became of it; if the node stops first, it is cancelled."""
+        """Take ownership of a complete, durable snapshot. `terms` is the term history of the sender's log.
+        The future resolves to the outcome, or is cancelled if the node stops first."""
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if self._stopped or self.is_busy:
             self._worker.submit(sink.discard, _ignore)
@@ -186,7 +186,7 @@ class Installer(Plugin):
         return outcome
 
     def append_held_back(self) -> None:
-        """Record that the log writer has the append with the snapshot, and holds it back."""
+        """Record that the log writer is holding the append that carries the snapshot."""
         self.phase = Phase.FINISHING
 
     def end_turn(self) -> None:
@@ -196,9 +196,9 @@ class Installer(Plugin):
         meta = self._meta
         assert meta is not None
         if not self._replaces_log and self._core.view.stable_index < meta.index:
-            # The core has the entries, but the disk does not yet. After a crash the state would be ahead of
-            # the log. Or, if the log on disk is as long but its end was replaced, an entry that was never
-            # committed would pass for the one that the state ends with.
+            # The core has the entries, but they are not durable yet. A crash would leave the state ahead of
+            # the log. Or, if the on-disk log is long enough but its tail is being replaced, an uncommitted
+            # entry would be mistaken for the state's last entry.
             return
         self.phase = Phase.SWITCHING
         self._plugins.set_active(self, False)
@@ -222,7 +222,7 @@ class Installer(Plugin):
         self._finish()
 
     def stop(self) -> None:
-        """Begin nothing new. A switch in progress is finished, since the state machine must learn of it."""
+        """Stop accepting snapshots. A switch in progress completes, since the state machine must see it."""
         self._stopped = True
         if self.phase in (Phase.OFFERED, Phase.FINISHING) and self._sink is not None:
             self._worker.submit(self._sink.discard, _ignore)
@@ -240,7 +240,7 @@ class Installer(Plugin):
             if self._machine.applied_index != meta.index:
                 raise StateMachineError("the state machine is not at the snapshot's index")
         except BaseException as raised:
-            # The next start will see which of the two states is there.
+            # The next startup determines which of the two states is on disk.
             wrapped = StateMachineError(f"the state could not be replaced: {type(raised).__name__}")
             wrapped.__cause__ = raised
             self._failed(wrapped)

@@ -1,9 +1,8 @@
 """Queries to the state machine of another member, for a machine that repairs parts of its state.
 
-Queries bypass the log, and their content is opaque to the library. They travel through a pipe, so they pass
-the same handshake as a snapshot, and only members get replies. The first frame is `OPENING`, and then each
-query has one reply. A query does not wait for the reply to the one before, so their number adds no round
-trips.
+Queries bypass the log, and are opaque to the library. They use a pipe, so they pass the same handshake as a
+snapshot, and only members get replies. The first frame is `OPENING`, after which each query gets one reply.
+Queries are pipelined, so more of them add no round trips.
 """
 
 from __future__ import annotations
@@ -18,11 +17,10 @@ from raft.core.types import NodeId
 from raft.transport.interface import Pipe, PipeBroken, Transport
 
 OPENING: Final = b"\x00queries"
-"""No protobuf message begins with a zero, so this is no frame of a snapshot."""
+"""No protobuf message begins with a zero byte, so this cannot be mistaken for a snapshot frame."""
 
 _NOT_UNDERSTOOD: Final = "not a frame of a snapshot"
-"""The reason with which a member that supports no queries breaks the pipe. It is part of the wire
-protocol."""
+"""The error with which a member without query support breaks the pipe. Part of the wire protocol."""
 
 
 class QueryFailed(RaftError):
@@ -32,7 +30,7 @@ class QueryFailed(RaftError):
 
 
 class QueriesUnsupported(QueryFailed):
-    """A member runs, but its state machine answers no queries."""
+    """The member is running, but its state machine does not support queries."""
 
     retryable = False
 

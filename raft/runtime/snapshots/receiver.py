@@ -5,17 +5,17 @@
                      v  |  the same snapshot again, soon enough
                    interrupted: the received part is kept
 
-A complete snapshot no longer needs its sender. Verifying a large one can take longer than any sender waits.
-It must not be discarded because of that, or no attempt would ever succeed.
+A complete snapshot is kept even if its sender disconnects. Verifying a large snapshot can outlast the
+sender's timeout, so discarding it would make every attempt fail.
 
-Only one snapshot is received at a time; other senders are told to retry later. A piece is taken from the
-network only when the sink has the one before it, so that one piece is in memory at a time. The sink's calls
-run in a thread of their own, in order. A piece counts only once the sink's call has returned.
+Only one snapshot is received at a time; other senders are told to retry later. The next piece is read only
+after the sink has written the previous piece, so only one is in memory. Sink calls run in order in a
+dedicated thread, and a piece counts as received once its call returns.
 
 Nothing is trusted: pieces have numbers and checksums, their count and size are compared at the end, and the
 sink checks their content. A snapshot that fails a check is discarded entirely, and the sender starts over.
 
-A crash leaves the received part behind, which the state machine removes when it next builds a state.
+A crash leaves the partial snapshot behind. The state machine removes it at the next restore.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class SnapshotReceiver:
         try:
             header = _decode(first)
         except CodecError as error:
-            # The other side's fault, not an error of this node. It is told so.
+            # The sender's error, not a local failure. Report it to the sender.
             raise PipeBroken(str(error)) from None
         if not isinstance(header, SnapshotHeader):
             raise PipeBroken("the pipe does not begin with a snapshot header")
@@ -134,7 +134,7 @@ class SnapshotReceiver:
             await pipe.send(encode(result))
 
     def stop(self) -> None:
-        """Receive nothing more, and remove what has arrived."""
+        """Stop receiving, and discard any partial snapshot."""
         self._stopped = True
         self._discard()
 
@@ -179,7 +179,7 @@ class SnapshotReceiver:
             self._discard()
 
         def begun(sink: SnapshotSink) -> None:
-            # Here and not after the await, for the same reason as in _write.
+            # Set in the callback, not after the await, for the same reason as in _write.
             self._part = _PartialSnapshot(header, sink)
             if self._stopped or not self._serving:
                 self._keep_for_resume()
@@ -209,7 +209,7 @@ class SnapshotReceiver:
 
     async def _write(self, part: _PartialSnapshot, piece: SnapshotPiece) -> None:
         def written(_: Any) -> None:
-            # Here and not after the await, which may never return although the sink has the piece.
+            # Update in the callback: the await may be cancelled even though the sink has the piece.
             part.number, part.position = piece.number, piece.position
             part.data_bytes += len(piece.data)
 
@@ -220,8 +220,8 @@ class SnapshotReceiver:
         await self._call(lambda: part.sink.write(piece.data), written)
 
     def _finish(self, node_id: NodeId, part: _PartialSnapshot) -> asyncio.Future[SnapshotResult]:
-        """Have the complete state checked and offered, whether or not the sender waits for that. If the node
-        stops first, the future is cancelled."""
+        """Verify the complete snapshot and offer it to the installer, even if the sender disconnects. The
+        future is cancelled if the node stops first."""
         result: asyncio.Future[SnapshotResult] = asyncio.get_running_loop().create_future()
 
         def finished(_: Any, error: BaseException | None) -> None:
@@ -248,8 +248,7 @@ class SnapshotReceiver:
             part.sink.finish()
             index = getattr(part.sink, "index", None)
             if index is not None and index != part.meta.index:
-                # Once in use, it would be ahead of the log or behind it, and the node could not restart from
-                # it.
+                # The state would be ahead of or behind the log, and the node could not restart from it.
                 raise ValueError(f"it is at index {index}, but its header says {part.meta.index}")
 
         part.is_complete = True
@@ -304,7 +303,7 @@ class SnapshotReceiver:
 def _refusal(error: BaseException) -> _Refused:
     if isinstance(error, ValueError):
         return _Refused(Outcome.DAMAGED, f"its content is invalid: {error}")
-    # A full disk, say. The state in use is not affected.
+    # For example a full disk. The current state is unaffected.
     return _Refused(Outcome.FAILED, f"{type(error).__name__}: {error}")
 
 

@@ -6,13 +6,13 @@
               interrupted: the snapshot is held for a while, and the next attempt resumes after the last
                            piece that the receiver has
 
-There is one task for each member that is being sent a snapshot, and none at other times. The snapshot is
-taken when the transfer begins. The log after it is kept (`pin`) until the member has the snapshot and has
-caught up with what was written meanwhile, or has stopped making progress. The driver limits the size of that
-log. A member that needs another snapshot all the same is *outpaced*: more is written than its link carries.
+Each transfer runs in its own task, and takes its snapshot when it starts. The log after the snapshot is
+pinned (`pin`) until the member has caught up with later writes or stops making progress. Compaction limits
+the size of the pinned log. A member that still needs another snapshot is *outpaced*: the write rate exceeds
+its link's bandwidth.
 
-If the state machine has checkpoints, a member is sent one first. If that is refused or cannot be read, the
-member gets ordinary snapshots until one has arrived.
+If the state machine supports checkpoints, a checkpoint is tried first. If it is rejected or unreadable, the
+member gets ordinary snapshots until one succeeds.
 
 A transfer works in short bursts on the event loop (`Pacer`). The state machine holds the state; only
 one piece is in memory at a time.
@@ -53,8 +53,8 @@ from raft.transport.snapshot_codec import (
 logger = logging.getLogger(__name__)
 
 RETRY_S_MAX = 30.0
-"""The backoff doubles with each consecutive failure, up to this. An interrupted attempt that made progress
-resets it, because the log is kept for it, and each attempt gets further."""
+"""Maximum backoff, which doubles with each consecutive failure. An interrupted attempt that made progress
+resets the backoff, because the log is pinned meanwhile and each attempt gets further."""
 
 HEARTBEATS_PER_STALL = 4
 """While a source has nothing to send, empty pieces serve as heartbeats: this many per `snapshot_stall_s`."""
@@ -72,8 +72,8 @@ AHEAD_S_MAX: Final = 0.02
 class Pacer:
     """Keeps one transfer below a rate limit, and its work below half of the event loop's time.
 
-    A timer takes two iterations of the loop, which are long on a busy member. So after a burst of chunks the
-    sender yields for one iteration, and sleeps only if that was too short.
+    A timer takes two loop iterations, which are long on a busy member. After each burst of chunks the sender
+    therefore yields for one iteration, and sleeps only if that pause was too short.
     """
 
     def __init__(self, bytes_per_s_max: int) -> None:
@@ -116,9 +116,9 @@ class _OutgoingSnapshot:
         self.header = header
         self.meta = header.meta
         self.kept_until_s = kept_until_s
-        """Extended by each piece that is sent, so that only a transfer that makes no progress expires."""
+        """Extended with each piece sent, so only a stalled transfer expires."""
         self.sent: list[tuple[int, int]] = [(0, 0)]
-        """For each piece: the total of bytes up to its end, and a checksum of its position."""
+        """For each piece, the cumulative byte count and a checksum of its position."""
         self.has_progressed = False
         """Whether a piece was sent in this attempt."""
         self.expiry: asyncio.TimerHandle | None = None
@@ -132,10 +132,10 @@ class SnapshotSender:
     """Sends snapshots, and retries with backoff. Owned by the driver; all methods run on the event loop's
     thread.
 
-    `log` is the core's view, which knows of a snapshot that is replacing the log; the log on disk may still
+    `log` is the core's view, which reflects a snapshot that is replacing the log; the on-disk log may still
     have an entry of another term at that index. `is_lost` returns whether the local state is unusable.
-    `ended(member, index)` is called when an attempt is over: `index` is the index up to which the member says
-    that it has everything, or 0 after a failure, and then only after a backoff.
+    `ended(member, index)` is called after each attempt, with the index that the member reports having. After
+    a failure it is called with 0, once the backoff has elapsed.
     """
 
     def __init__(
@@ -169,11 +169,11 @@ class SnapshotSender:
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._held: dict[NodeId, _OutgoingSnapshot] = {}
         self._arrived: dict[NodeId, tuple[Pin, asyncio.TimerHandle]] = {}
-        """For each member that catches up after a snapshot: what it needs, and the next check's timer."""
+        """The pin and progress-check timer of each member that is catching up after a snapshot."""
         self.outpaced: set[NodeId] = set()
         """Members for which the log after their snapshot was dropped before they had read it."""
         self._absent: dict[NodeId, asyncio.Event] = {}
-        """Members that were unreachable at the last attempt, and are waited for."""
+        """Members that were unreachable at the last attempt. The event is set when they reconnect."""
         self._failures: dict[NodeId, int] = {}
         """Consecutive failures."""
         self._last_failure: dict[NodeId, str] = {}
@@ -181,7 +181,7 @@ class SnapshotSender:
 
     @property
     def pin(self) -> Pin | None:
-        """What the log must keep for the snapshots that are being sent or have arrived; None if nothing."""
+        """The log range to retain for outgoing and recently delivered snapshots, or None."""
         pins = [*(held.pin for held in self._held.values()), *(pin for pin, _ in self._arrived.values())]
         return (
             Pin(min(pin.after_index for pin in pins), max(pin.sent_bytes for pin in pins)) if pins else None
@@ -248,8 +248,7 @@ class SnapshotSender:
         return has_checkpoints(self._machine) and node_id not in self._checkpoint_failed
 
     async def _back_off(self, node_id: NodeId, backoff_s: float, *, until_connected: bool) -> None:
-        """Wait before the next attempt. `until_connected`: or until the member is back, if nothing was
-        sent."""
+        """Wait before the next attempt. With `until_connected`, return early if the member reconnects."""
         connected = asyncio.Event()
         if until_connected:
             self._absent[node_id] = connected
@@ -262,14 +261,14 @@ class SnapshotSender:
             self._absent.pop(node_id, None)
 
     def member_connected(self, node_id: NodeId) -> None:
-        """End the backoff for a member to or from which a stream has come up. (Otherwise a member that was
-        down for minutes would get its state half a minute after its start.)"""
+        """End the backoff for a member that has reconnected. Otherwise a member that was down for minutes
+        could wait half a minute for its snapshot."""
         connected = self._absent.get(node_id)
         if connected is not None:
             connected.set()
 
     async def _attempt(self, node_id: NodeId, index: LogIndex) -> tuple[Outcome | None, str]:
-        """Return how the attempt ended, and why; None if the other side may have a part of the state."""
+        """Return the attempt's outcome and reason. The outcome is None if the transfer may be resumable."""
         if self.veto is not None and (reason := await self.veto(node_id)):
             return None, reason
         try:
@@ -284,8 +283,8 @@ class SnapshotSender:
         except (PipeBroken, CodecError) as error:
             return None, str(error)
         except Exception as error:
-            # From the state machine. If it is broken, that will surface elsewhere. The error's text is left
-            # out, since it may quote data. As after a refusal, the snapshot is released and not resumed.
+            # A state machine error. If the machine is broken, that will surface elsewhere. Omit the message,
+            # which may quote data. As after a rejection, the snapshot is released rather than resumed.
             return Outcome.FAILED, f"the state could not be read: {type(error).__name__}"
 
     def _hold(self, node_id: NodeId, index: LogIndex) -> _OutgoingSnapshot | None:
@@ -297,7 +296,7 @@ class SnapshotSender:
                 held.expiry = None
             if held.meta.index >= max(index, self._log.first_index - 1) and now_s < held.kept_until_s:
                 return held
-            # Too old, or the log after it is gone: the member would need another one right after it.
+            # Expired, or the log after it is gone and the member would immediately need another snapshot.
             self._release(node_id)
         applied_index = self._machine.applied_index
         if self._is_lost() or applied_index < max(index, 1):
@@ -305,7 +304,7 @@ class SnapshotSender:
         try:
             term = self._log.term(applied_index)
         except (Compacted, Unavailable):
-            return None  # this node is just being given a snapshot itself
+            return None  # this node is installing a snapshot itself
         machine: Any = self._machine
         source = machine.open_checkpoint() if self._gets_checkpoint(node_id) else machine.open_snapshot()
         meta = SnapshotMeta(source.index, term, self._membership_at(source.index))
@@ -355,7 +354,7 @@ class SnapshotSender:
     ) -> bool:
         """Send the pieces after `number`. Return False if an answer came before the end."""
         clock = asyncio.get_running_loop().time
-        has_data = held.sent[number][0] > 0  # what has come may be only heartbeats
+        has_data = held.sent[number][0] > 0  # the pieces so far may all be heartbeats
         chunks = held.source.chunks(position if has_data else None)
         pacer = Pacer(self._config.snapshot_bytes_per_s_max)
         last_sent_s = clock()
@@ -365,7 +364,8 @@ class SnapshotSender:
             chunk = next(chunks, None)
             if chunk is None:
                 return True
-            # While the source skips a large delete, say, the receiver must not take the silence for a stall.
+            # Send heartbeats while the source has no data (skipping a large delete, say), or the receiver
+            # would detect a stall.
             if (
                 not chunk.data
                 and clock() - last_sent_s <= self._config.snapshot_stall_s / HEARTBEATS_PER_STALL
@@ -390,7 +390,7 @@ class SnapshotSender:
         held = self._held.get(node_id)
         if held is not None:
             if held.expiry is not None:
-                # Left from an earlier attempt, if this one did not even reach the member.
+                # Left over from an earlier attempt, if this attempt never reached the member.
                 held.expiry.cancel()
             loop = asyncio.get_running_loop()
             held.expiry = loop.call_at(held.kept_until_s, self._expire, node_id, held)
@@ -408,7 +408,7 @@ class SnapshotSender:
             try:
                 held.source.close()
             except Exception as error:
-                # The attempt must end like others, or the core would wait for it forever.
+                # The attempt must still end normally, or the core would wait for it forever.
                 logger.warning("an outgoing snapshot could not be released: %s", type(error).__name__)
 
     def _keep_log(self, node_id: NodeId, pin: Pin, has_index: LogIndex) -> None:
@@ -421,7 +421,8 @@ class SnapshotSender:
         )
 
     def _check_progress(self, node_id: NodeId, pin: Pin, had_index: LogIndex, goal_index: LogIndex) -> None:
-        """At the last check, the member had `had_index`, and the log ended at `goal_index`."""
+        """Keep the pin while the member advances from `had_index` but has not reached `goal_index`, the end
+        of the log at the last check."""
         has_index = self._match_index_of(node_id)
         if had_index < has_index < goal_index:
             self._keep_log(node_id, pin, has_index)

@@ -1,8 +1,8 @@
-"""Coordinates snapshots for the driver: sending, receiving and installing them, and asking for one.
+"""Coordinates sending, receiving, installing and requesting snapshots for the driver.
 
-A member can lose its state while its log is intact. Any other member can replace that state, whatever its
-role, since what is committed is the same everywhere. The leader does not notice, because this member's log
-lacks nothing. So the member asks: the leader first, then the others in turn, until it has a state.
+A member can lose its state while its log is intact. Any other member can supply a replacement, since
+committed state is the same everywhere. The leader cannot detect the loss, because the member's log is
+complete. The member therefore requests a snapshot, alternating between the leader and each peer in turn.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from raft.transport.interface import Transport
 logger = logging.getLogger(__name__)
 
 ASK_TICKS: Final = 20
-"""The interval between two requests for a snapshot. Asking a member again that is already sending one does no
-harm."""
+"""The interval between snapshot requests. A repeated request to a member that is already sending is
+harmless."""
 
 
 class Snapshots:
