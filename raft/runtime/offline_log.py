@@ -102,7 +102,7 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
             "cannot rebuild it. What to do: use the data directory of another member, or a backup"
         )
     has_lost_data = found.verdict is Verdict.RECOVERING
-    if applied > terms.last_index or not _is_followed(found, terms, applied):
+    if applied > terms.last_index or not _log_continues_state(found, terms, applied):
         return ReplayedLog(applied, 0, applied, has_lost_data)
     last_index, committed = terms.last_index, max(_commit_index(found), applied)
     if is_only_committed:
@@ -126,7 +126,7 @@ def _commit_index(found: Inspection) -> LogIndex:
     return found.hard_state.commit_index if found.hard_state is not None else 0
 
 
-def _is_followed(found: Inspection, terms: TermRuns, applied: LogIndex) -> bool:
+def _log_continues_state(found: Inspection, terms: TermRuns, applied: LogIndex) -> bool:
     """Whether the log continues a state at index `applied`, which must not be beyond the log's end."""
     if found.installing is not None and found.installing[0] == applied:
         return terms.term(applied) == found.installing[1]

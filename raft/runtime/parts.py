@@ -98,8 +98,8 @@ class Parts:
     random_bits: RandomBits
 
     def seen_incarnations(self) -> Mapping[NodeId, int]:
-        own = self.directory.identity
-        return {**self.directory.incarnations, own.node_id: own.incarnation}
+        identity = self.directory.identity
+        return {**self.directory.incarnations, identity.node_id: identity.incarnation}
 
 
 async def open_parts(
@@ -139,8 +139,8 @@ async def open_parts(
     closing.add(high_water_worker.stop)
     if isinstance(machine, CheckedMachine) and directory.is_joined:
         await run_in(flush_worker, partial(machine.discard_initial_state, is_new=not log.last_index))
-    found = startup.examine(log, machine, directory)
-    core = _make_core(_core_config(config, run_id, machine), directory, log, found, factories)
+    startup_state = startup.examine(log, machine, directory)
+    core = _make_core(_core_config(config, run_id, machine), directory, log, startup_state, factories)
     moved = startup.moved_members(config, directory)
     members = Members(config.node_id, directory.members, core.view.membership, moved)
     config = startup.with_own_urls(config, directory, members)
@@ -155,7 +155,7 @@ async def open_parts(
         closing=closing,
         directory=directory,
         machine=machine,
-        is_state_lost=found.is_state_lost,
+        is_state_lost=startup_state.is_state_lost,
         log_worker=log_worker,
         high_water_worker=high_water_worker,
         flush_worker=flush_worker,
@@ -278,7 +278,7 @@ def _grpc_transport(
     first_vote: FirstVote,
 ) -> GrpcTransport:
     identity = directory.identity
-    own = LocalMember(
+    local_member = LocalMember(
         cluster_id=identity.cluster_id,
         node_id=identity.node_id,
         name=config.own_name,
@@ -291,7 +291,7 @@ def _grpc_transport(
     listen = [address_of(url) for url in config.listen_peer_urls or config.own_peer_urls]
     admits = partial(admits_peer, members, directory)
     transport = GrpcTransport(
-        own,
+        local_member,
         peers,
         listen,
         admits,

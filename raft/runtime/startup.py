@@ -3,7 +3,7 @@
 both are intact                  the log is replayed from the state's applied index
 the log lost its tail            recovering: no vote until it has caught up with a leader
 log and state do not connect     the state is lost: nothing is applied until a peer has sent a snapshot
-no peer could restore the loss   the start fails, with an error that says what to do
+no peer could restore the loss   startup fails, with an error that says what to do
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ def with_ids(config: NodeConfig, directory: DataDirectory) -> NodeConfig:
 def with_own_urls(config: NodeConfig, directory: DataDirectory, members: Members) -> NodeConfig:
     """Return the settings with this member's URLs and name. If omitted, they come from the stored membership.
     Raises ConfigError if that has no URLs either."""
-    own = members.effective.get(config.node_id)
-    peer_urls = config.own_peer_urls or (own.peer_urls if own is not None else ())
+    local_member = members.effective.get(config.node_id)
+    peer_urls = config.own_peer_urls or (local_member.peer_urls if local_member is not None else ())
     if not peer_urls:
         raise ConfigError(
             [f"{directory.path} does not know yet where the others reach this member: give peer_urls"]
@@ -145,13 +145,13 @@ def finish_install(directory: DataDirectory, log: LogStore, applied_index: LogIn
     which a state need not store. Nothing can have been applied since, because entries after the snapshot are
     written only after the log is reset.
     """
-    noted = directory.installing()
-    if noted is None:
+    intent = directory.installing()
+    if intent is None:
         return
-    index, term, membership = noted
+    index, term, membership = intent
     if applied_index == index:
-        is_there = log.first_index - 1 <= index <= log.last_index and log.term(index) == term
-        if not is_there:
+        is_in_log = log.first_index - 1 <= index <= log.last_index and log.term(index) == term
+        if not is_in_log:
             log.reset(index, term, membership)
     directory.clear_installing()
 

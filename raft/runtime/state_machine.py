@@ -46,9 +46,9 @@ class VersionedCommand(Command):
 
     @classmethod
     def of(cls, command: Command, version: int) -> VersionedCommand:
-        made = cls(*command)
-        vars(made).update(version=version, is_awaited=command.is_awaited)
-        return made
+        versioned = cls(*command)
+        vars(versioned).update(version=version, is_awaited=command.is_awaited)
+        return versioned
 
 
 class StateMachine(Protocol):
@@ -76,7 +76,7 @@ class StateMachine(Protocol):
     #     Called once, before anything else: `path` is a directory of the machine's own, beside the log and
     #     under its lock. After this, `applied_index` is that of the state found there.
     #
-    # Optional, for machines with commands that take long:
+    # Optional, for machines with slow commands:
     #
     # def apply_sliced(self, commands, applied_index) -> Generator[float | None, None, Sequence[object]]
     #     Called in place of `apply`: a generator that yields wherever the event loop may run, and returns

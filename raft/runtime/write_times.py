@@ -60,10 +60,10 @@ class WriteTimes:
             return
         now_s = self._now_s()
         took_s = now_s - self._began_s
-        is_late = took_s >= SAMPLE_TIMEOUT_S
+        timed_out = took_s >= SAMPLE_TIMEOUT_S
         for node_id in self._missing & view.members.keys():
-            known = view.members[node_id]
-            if known.persisted_index >= self._index or (is_late and known.is_heard):
+            progress = view.members[node_id]
+            if progress.persisted_index >= self._index or (timed_out and progress.is_heard):
                 self._missing.remove(node_id)
                 self.members.setdefault(node_id, Durations()).add(took_s)
         if self._committed_s is None and commit_index >= self._index:
@@ -72,7 +72,7 @@ class WriteTimes:
         if self._committed_s is not None and not self._is_applied and applied_index >= self._index:
             self._is_applied = True
             self.applied.add(now_s - self._committed_s)
-        if is_late or (self._is_applied and not self._missing):
+        if timed_out or (self._is_applied and not self._missing):
             self.is_sampling = False
 
 

@@ -303,10 +303,10 @@ def fate_of(core: RaftView, term: Term, index: LogIndex) -> WriteFate:
     barrier the result holds for the whole cluster."""
     commit_index = core.commit_index
     if index <= commit_index:
-        found = core.term_at(index)
-        if found is None:
+        entry_term = core.term_at(index)
+        if entry_term is None:
             return WriteFate.UNKNOWN
-        return WriteFate.COMMITTED if found == term else WriteFate.LOST
+        return WriteFate.COMMITTED if entry_term == term else WriteFate.LOST
     committed_term = core.term_at(commit_index)
     if committed_term is not None and committed_term > term:
         return WriteFate.LOST

@@ -117,11 +117,11 @@ def collect_stats(
     view, settings, counts = core.acks.view, waits.settings, core.acks.counts
     counters = deepcopy(waits.counters)
     counters.wait_pos_backtraverse += counts.late_acks
-    who = counting(settings.policy.requirement, view.membership) - {view.leader}
+    eligible_ids = counting(settings.policy.requirement, view.membership) - {view.leader}
     return AckStats(
         counters=counters,
         status=settings.state if waits.is_on else None,
-        clients=sum(view.members[i].is_heard for i in who if i in view.members),
+        clients=sum(view.members[i].is_heard for i in eligible_ids if i in view.members),
         wait_sessions=waits.count,
         no_times=counts.degrades,
         state_changes_total=counts.state_changes,

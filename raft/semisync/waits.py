@@ -150,7 +150,7 @@ class AckWaits:
         writes bypass this class."""
         self._policy_begin_index: LogIndex = 0
         """Entries up to this index predate the policy, and do not wait for it."""
-        self._late_index: LogIndex = 0
+        self._timed_out_barrier_index: LogIndex = 0
         """The log index of the last barrier that timed out."""
         self.view: AckView | None = None
         self.seen_s: dict[NodeId, float] = {}
@@ -168,9 +168,9 @@ class AckWaits:
         """The number of waiting writes."""
         self.bytes = 0
         """The total size of their commands. Results are also held, but not counted."""
-        self._asking = 0
+        self._request_count = 0
         """The number of proposals, applied or not, that have their own ack request."""
-        self._asking_applied = 0
+        self._applied_request_count = 0
         self._term: Term = 0
         self._applied_index: LogIndex = 0
         self._net_since_s = self._last_tick_s = 0.0
@@ -180,7 +180,7 @@ class AckWaits:
     def request_began(self, request: AckRequest) -> None:
         """Count a new proposal with a request of its own."""
         self._count_request(request, 1)
-        if self._asking == 1 or (request.wants_applied and self._asking_applied == 1):
+        if self._request_count == 1 or (request.wants_applied and self._applied_request_count == 1):
             self.request_reports()
 
     def request_ended(self, request: AckRequest) -> None:
@@ -189,8 +189,8 @@ class AckWaits:
 
     def request_reports(self) -> None:
         """Renew the request for progress reports, which expires at the leader, if any write needs them."""
-        if self._asking:
-            self._want(self._asking_applied > 0)
+        if self._request_count:
+            self._want(self._applied_request_count > 0)
 
     # Starting a wait
 
@@ -222,7 +222,7 @@ class AckWaits:
         )
         self._add(waiter)
         ruling = self._rule(_BARRIER)
-        if ruling.view is not None and ruling.met_index < self._late_index:
+        if ruling.view is not None and ruling.met_index < self._timed_out_barrier_index:
             waiter.is_overdue = True
             self._overdue[sequence] = waiter
 
@@ -288,7 +288,7 @@ class AckWaits:
             # The leader does not monitor older writes either, so it would never degrade because of them.
             self._policy_begin_index = index
         if settings.policy != before.policy:
-            self._late_index = 0
+            self._timed_out_barrier_index = 0
         self.is_on = settings.policy.is_on
         self.is_needed |= self.is_on
         timeout_ms = settings.policy.wait_timeout_ms
@@ -329,7 +329,7 @@ class AckWaits:
     def applied_here(self, index: LogIndex) -> None:
         """Record the local applied index, which matters only for the APPLIED stage."""
         self._applied_index = index
-        if self._asking_applied or self.settings.policy.requirement.stage is AckStage.APPLIED:
+        if self._applied_request_count or self.settings.policy.requirement.stage is AckStage.APPLIED:
             self._invalidate_rulings()
 
     def seen_ago_ms(self, node_id: NodeId) -> int | None:
@@ -389,14 +389,14 @@ class AckWaits:
     def _timed_out(self, waiter: _Waiter) -> None:
         self.counters.wait_timeouts += 1
         if waiter.kind.is_barrier:
-            self._late_index = waiter.index
+            self._timed_out_barrier_index = waiter.index
 
     def _count_request(self, request: AckRequest, count: int) -> None:
         if request.asks:
             self.is_needed = True
-            self._asking += count
+            self._request_count += count
             if request.wants_applied:
-                self._asking_applied += count
+                self._applied_request_count += count
 
     def _invalidate_rulings(self) -> None:
         self._rulings.clear()
@@ -409,8 +409,8 @@ class AckWaits:
             if kind.is_free:
                 # Only the caller's request applies, but the cluster's settings still decide which members
                 # count, even if the policy is off. The server validates requests by the same rule.
-                who = AckRequirement(counts_learners=settings.policy.requirement.counts_learners)
-                settings = AckSettings(AckPolicy(who))
+                requirement = AckRequirement(counts_learners=settings.policy.requirement.counts_learners)
+                settings = AckSettings(AckPolicy(requirement))
             ruling = self._rulings[kind] = rule(
                 kind.request, settings, self.view, self._term, self._own_id, self._applied_index
             )

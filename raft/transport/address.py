@@ -95,13 +95,13 @@ def check_can_listen(address: str) -> None:
     """Raise ListenError with a readable reason if host:port cannot be bound now."""
     host, _, port = address.rpartition(":")
     try:
-        found = socket.getaddrinfo(
+        address_infos = socket.getaddrinfo(
             listening_host(host.strip("[]")), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except OSError as error:
         raise ListenError(f"cannot listen on {address}: {error.strerror or error}") from error
     reasons = []
-    for family, kind, protocol, _, target in found:
+    for family, kind, protocol, _, target in address_infos:
         with contextlib.closing(socket.socket(family, kind, protocol)) as probe:
             # As servers do, so that lingering connections of an earlier process do not matter.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -114,5 +114,5 @@ def check_can_listen(address: str) -> None:
                     raise in_use from error
                 reasons.append(str(error.strerror or error))
     # "localhost" often has two addresses, and on many machines one of them does not exist.
-    if len(reasons) == len(found):
+    if len(reasons) == len(address_infos):
         raise ListenError(f"cannot listen on {address}: {reasons[0]}")

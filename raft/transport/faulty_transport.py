@@ -80,7 +80,7 @@ class Link(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LinkRule:
-    """What happens to everything on one link. Raises ValueError for impossible values."""
+    """The fault applied to one link. Raises ValueError for out-of-range values."""
 
     is_cut: bool = False
     delay_ms: int = 0
@@ -220,7 +220,7 @@ class FaultyTransport:
         """
         old, self._rules = self._rules, {link: rule for link, rule in rules.items() if not rule.is_none}
         if old != self._rules:
-            logger.warning("injected faults now: %s", _described(self._rules))
+            logger.warning("injected faults now: %s", _format_rules(self._rules))
         for link in old.keys() | self._rules.keys():
             rule = self.rule(link)
             if rule.is_cut and not old.get(link, NO_FAULT).is_cut:
@@ -448,7 +448,7 @@ class _InboundHandler:
             faulty.check()
 
 
-def _described(rules: Mapping[Link, LinkRule]) -> str:
+def _format_rules(rules: Mapping[Link, LinkRule]) -> str:
     if not rules:
         return "none"
     return "; ".join(
@@ -496,7 +496,7 @@ class FaultyPipe:
         self._cause: str | None = None
         self._late: bytes | None = None
         """A frame that has arrived and is still delayed."""
-        self._late_until_s = 0.0
+        self._delayed_until_s = 0.0
         self._waits: set[asyncio.Timeout] = set()
 
     async def send(self, frame: bytes) -> None:
@@ -524,9 +524,9 @@ class FaultyPipe:
                 if self._is_lost(rule):
                     self.break_(LOST)
                 self.check()
-                self._late, self._late_until_s = frame, loop.time() + rule.delay_ms / 1000
+                self._late, self._delayed_until_s = frame, loop.time() + rule.delay_ms / 1000
             # If this is cancelled, the next call returns the frame.
-            await asyncio.sleep(self._late_until_s - loop.time())
+            await asyncio.sleep(self._delayed_until_s - loop.time())
         frame, self._late = self._late, None
         self.check()
         return frame

@@ -52,7 +52,7 @@ class GrpcPipe:
         self._stream = stream
         ngrpc.write_through(stream)
         self._sending = asyncio.Lock()
-        self._given_up: str | None = None
+        self._abort_cause: str | None = None
         self.inbox = Inbox()
         self._reader = asyncio.create_task(self._read(), name=f"raft pipe {name}")
 
@@ -81,7 +81,7 @@ class GrpcPipe:
         """Break this end with `cause`. Return whether its task may be cancelled, which is unsafe during a
         write: gRPC cannot cancel a write, and would send no status. `send` raises once the write completes.
         """
-        self._given_up = cause
+        self._abort_cause = cause
         self.inbox.break_(cause)
         return not self._sending.locked()
 
@@ -103,8 +103,8 @@ class GrpcPipe:
             if _cancels() > cancels:
                 raise
             raise PipeBroken(self.inbox.cause) from None
-        if self._given_up is not None:
-            raise PipeBroken(self._given_up)
+        if self._abort_cause is not None:
+            raise PipeBroken(self._abort_cause)
 
     async def _read(self) -> None:
         cause = "the other end is gone"
@@ -234,7 +234,7 @@ async def _end(pipe: GrpcPipe, call: Call) -> None:
         logger.debug("a pipe that has ended was cut off: %s", error)
 
 
-class _Served:
+class _InboundPipe:
     def __init__(self, run_id: int, task: asyncio.Task[Any]) -> None:
         self.run_id = run_id
         self.task = task
@@ -252,7 +252,7 @@ class PipeServer:
     """The pipes that other members have opened to this one."""
 
     def __init__(self) -> None:
-        self._open: dict[NodeId, list[_Served]] = {}
+        self._open: dict[NodeId, list[_InboundPipe]] = {}
 
     async def serve(
         self, hello: codec.Handshake, reply: bytes, context: Context, handler: TransportHandler
@@ -260,7 +260,7 @@ class PipeServer:
         """Serve a call whose handshake is accepted with `reply`."""
         task = asyncio.current_task()
         assert task is not None
-        own = _Served(hello.run_id, task)
+        own = _InboundPipe(hello.run_id, task)
         served = self._open.setdefault(hello.sender, [])
         if sum(other.run_id == hello.run_id for other in served) >= PIPES_PER_MEMBER_MAX:
             text = f"{PIPES_PER_MEMBER_MAX} pipes are open already, and more are not allowed"
@@ -295,7 +295,7 @@ class PipeServer:
             await asyncio.wait(tasks)
 
 
-async def _serve(sender: NodeId, own: _Served, context: Context, handler: TransportHandler) -> None:
+async def _serve(sender: NodeId, own: _InboundPipe, context: Context, handler: TransportHandler) -> None:
     own.pipe = pipe = GrpcPipe(context, f"from {sender:x}")
     status = ngrpc.StatusCode.ABORTED
     try:

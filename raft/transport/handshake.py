@@ -8,7 +8,7 @@ Identity is checked once, when a stream opens, and holds for its lifetime. Refus
     founding            The two clusters have the same id, but other founding marks. Likewise: nobody can
                         tell which one has the real data. For the exception see unlisted_peers.py.
     wrong receiver      The address belongs to another member of this cluster. Likewise. Fatal to a
-                        receiver that has founded the cluster a second time: see `check_founding`.
+                        receiver that has bootstrapped the cluster again: see `check_founding`.
     removed             The sender was a member, and its removal is committed. Fatal to the sender,
                         whichever member it has meant to dial.
     unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer

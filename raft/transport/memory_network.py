@@ -58,10 +58,10 @@ class MemoryNetwork:
 
     def describe(self, node_id: NodeId) -> ClusterDescription:
         """Return a member's cluster description. Raises ClusterUnreachable, ClusterNotReady."""
-        asked = self._live.get(node_id)
-        if asked is None or asked._handler is None:
+        transport = self._live.get(node_id)
+        if transport is None or transport._handler is None:
             raise ClusterUnreachable(f"{node_id:x} is not running")
-        description = asked._handler.describe_cluster()
+        description = transport._handler.describe_cluster()
         if description is None:
             raise ClusterNotReady(f"{node_id:x} does not know its cluster yet; try again")
         return description

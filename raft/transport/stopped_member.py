@@ -32,14 +32,14 @@ async def holding_address(
 ) -> AsyncIterator[int]:
     """Answer probes as this member during the block. Peers are refused with `reason`, and treat the member as
     down. Yields the run id reported to probes. Raises ListenError."""
-    found = codec.HandshakeReply(pb.REFUSAL_NONE, "", incarnation, secrets.randbits(64) or 1)
+    probe_reply = codec.HandshakeReply(pb.REFUSAL_NONE, "", incarnation, secrets.randbits(64) or 1)
 
     async def answer_handshake(_: Any, context: Context) -> None:
         reply = codec.HandshakeReply(pb.REFUSAL_EMPTY, reason)
         with suppress(codec.CodecError, TimeoutError):
             hello = await read_handshake(context, options.handshake_timeout_s)
             if hello.is_probe and (hello.cluster_id, hello.to) == (cluster_id, node_id):
-                reply = found
+                reply = probe_reply
         await context.write(codec.encode_handshake_reply(reply))
 
     async def refuse(request: bytes, context: Context) -> None:
@@ -55,6 +55,6 @@ async def holding_address(
     server = peer_server(options, handlers)
     try:
         await bind(server, listen, options.tls)
-        yield found.run_id
+        yield probe_reply.run_id
     finally:
         await server.stop(grace=None)

@@ -60,14 +60,14 @@ class Discovery:
         self._own = own
         self._peers = peers
         self._addresses = addresses_of(url for member in own.listed.values() for url in member.peer_urls)
-        self._named_by: dict[str, int] = {}
+        self._expected_cluster_ids: dict[str, int] = {}
         """The expected cluster id for each address that is known only from a member list."""
-        self._founds_after_s = asyncio.get_running_loop().time() + LISTEN_S
+        self._bootstrap_after_s = asyncio.get_running_loop().time() + LISTEN_S
 
     def learn(self, addresses: Iterable[str]) -> None:
         """Add these addresses to future discovery rounds."""
         for address in addresses:
-            self._named_by.pop(address, None)
+            self._expected_cluster_ids.pop(address, None)
             if len(self._addresses) < ADDRESSES_MAX:
                 self._addresses.add(address)
 
@@ -75,10 +75,10 @@ class Discovery:
         """Add the members of `cluster` to future rounds, accepting only responses for that cluster. The
         member list may be stale: a cluster created from a copy still lists the original's addresses."""
         for address in sorted(addresses_of(url for each in cluster.members for url in each.peer_urls)):
-            if address in self._named_by or address not in self._addresses:
+            if address in self._expected_cluster_ids or address not in self._addresses:
                 self.learn([address])
                 if address in self._addresses:
-                    self._named_by[address] = cluster.cluster_id
+                    self._expected_cluster_ids[address] = cluster.cluster_id
 
     async def is_obsolete(self, identity: Identity) -> bool:
         """Whether the peers contradict the identity in a blank data directory."""
@@ -96,7 +96,7 @@ class Discovery:
                 self._learn_members(cluster)
         if decision.step is Step.ASK_LEADER:
             return await self._ask_leader(answers)
-        is_early = asyncio.get_running_loop().time() < self._founds_after_s
+        is_early = asyncio.get_running_loop().time() < self._bootstrap_after_s
         if decision.step is Step.FOUND and (is_early or self._others() - answers.keys()):
             return Decision(Step.WAIT)
         return decision
@@ -104,8 +104,11 @@ class Discovery:
     async def _ask_leader(self, described: Answers) -> Place | Decision:
         own = self._own
         self.incarnation = join_rules.usable_incarnation(self.incarnation, own.name, described)
-        begun = next(each for each in clusters_in(described) if not each.is_founding)
-        cluster_id, digest = begun.cluster_id, join_rules.token_digest(own.cluster_token, begun)
+        running_cluster = next(each for each in clusters_in(described) if not each.is_founding)
+        cluster_id, digest = (
+            running_cluster.cluster_id,
+            join_rules.token_digest(own.cluster_token, running_cluster),
+        )
         request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation, own.labels, digest)
         failed = [address for address, answer in described.items() if isinstance(answer, DescribeFailed)]
         answers = await self._ask_all(lambda address: self._peers.join(address, request), failed)
@@ -130,7 +133,7 @@ class Discovery:
                 cluster = await call(address)
             except DescribeFailed as error:
                 return error
-            if self._named_by.get(address, cluster.cluster_id) != cluster.cluster_id:
+            if self._expected_cluster_ids.get(address, cluster.cluster_id) != cluster.cluster_id:
                 return DescribeFailed(f"{address} is in the member list, but leads to another cluster")
             return cluster
 

@@ -58,10 +58,10 @@ class FailureDetector:
         }
         answering = {status.node_id, *(i for i, ticks in heard.items() if ticks < self._election_ticks)}
         dead = [node_id for node_id, ticks in silence.items() if ticks >= self._dead_ticks]
-        late = {node_id for node_id, ticks in heard.items() if ticks < self._dead_ticks}
+        recently_heard = {node_id for node_id, ticks in heard.items() if ticks < self._dead_ticks}
         return Liveness(
             answering=frozenset(answering),
-            suspected=frozenset((late | silence.keys()) - answering - {*dead}),
+            suspected=frozenset((recently_heard | silence.keys()) - answering - {*dead}),
             dead=tuple(sorted(dead, key=lambda node_id: (-silence[node_id], node_id))),
             leader=status.node_id,
         )

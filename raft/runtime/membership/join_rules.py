@@ -1,15 +1,15 @@
 """The rules for admitting an empty member and removing a dead one, as pure functions (ADR 0042, 0046).
 
-The empty member queries its peers, and `decide` applies the first matching rule ("found" means bootstrap):
+The empty member queries its peers, and `decide` applies the first matching rule:
 
     a cluster has its peer URLs under an id that never started    take that place, once enough voters confirm
     without auto-join
         its cluster knows its id with another directory           refuse
-        it may found a cluster                                    found it
+        it may bootstrap a cluster                                bootstrap
         a cluster has answered                                    refuse
     with auto-join
-        a cluster has begun                                       ask the leader
-        all listed members are empty, and it knows of no others   found the cluster
+        a cluster is running                                      ask the leader
+        all listed members are empty, and it knows of no others   bootstrap
     otherwise                                                     wait
 
 On a join request, the leader confirms its majority and checks the cluster token. `admission` then applies the
@@ -170,18 +170,20 @@ def addresses_of(urls: Iterable[str]) -> set[str]:
 
 def _reason_to_wait(own: EmptyMember, answers: Answers) -> str | None:
     """Return a reason to suspect that a response came from another cluster, or None."""
-    begun = {
+    running_clusters = {
         at: each
         for at, each in answers.items()
         if isinstance(each, ClusterDescription) and not each.is_founding
     }
-    members = [member for cluster in begun.values() for member in cluster.members]
+    members = [member for cluster in running_clusters.values() for member in cluster.members]
     disks = {(each.node_id, each.incarnation) for each in members if each.incarnation}
-    ids = {cluster.cluster_id for cluster in begun.values()}
+    ids = {cluster.cluster_id for cluster in running_clusters.values()}
     if len(ids) > 1 or len(disks) > len(dict(disks)):
         return "its peers belong to different clusters"
-    if ids - {own.cluster_id} and not any(addresses_of(each.peer_urls) & begun.keys() for each in members):
-        return f"{min(begun)} leads to a cluster that has no member with this address"  # stale DNS
+    if ids - {own.cluster_id} and not any(
+        addresses_of(each.peer_urls) & running_clusters.keys() for each in members
+    ):
+        return f"{min(running_clusters)} leads to a cluster that has no member with this address"  # stale DNS
     return None
 
 
@@ -224,8 +226,8 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
                 return Decision(Step.REFUSE_USED_ID, f"{who} was started before, with another data directory")
             # A late initial member adopts a different member list only from a running cluster. The initial
             # members of a restored cluster must be restored too.
-            is_late = is_founder and member.node_id not in started and not cluster.application
-            if is_late and (not cluster.is_founding or (is_own and not own.may_found)):
+            is_late_initial_member = is_founder and member.node_id not in started and not cluster.application
+            if is_late_initial_member and (not cluster.is_founding or (is_own and not own.may_found)):
                 return Place(cluster, member.node_id)
     is_removed = any(each.cluster_id == own.cluster_id and own.node_id in each.removed for each in clusters)
     if own.may_found and not is_removed:

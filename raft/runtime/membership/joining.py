@@ -201,7 +201,7 @@ async def check_cluster(
         has_same_id = cluster.cluster_id == config.cluster_id
         other = "another one with the same id" if has_same_id else f"cluster {cluster.cluster_id:x}"
         raise _wrong_cluster(directory, is_alone, f"{seed} belongs to {other}")
-    if is_alone and answers and not await _is_among(list(answers), config, directory):
+    if is_alone and answers and not await _seeds_include_self(list(answers), config, directory):
         raise _wrong_cluster(directory, is_alone, f"Node.join was given {', '.join(answers)}")
 
 
@@ -219,7 +219,7 @@ def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> b
     return all(member.incarnation == known[member.node_id] for member in started)
 
 
-async def _is_among(seeds: Sequence[str], config: NodeConfig, directory: DataDirectory) -> bool:
+async def _seeds_include_self(seeds: Sequence[str], config: NodeConfig, directory: DataDirectory) -> bool:
     """Whether one of `seeds` leads to this running member, which is the only one of its cluster."""
     if overlap(urls_of(seeds), config.own_peer_urls):
         return True

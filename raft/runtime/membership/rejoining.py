@@ -81,9 +81,8 @@ class Rejoining(Discovery):
         clusters = clusters_in(answers)
         for member in (member for cluster in clusters for member in cluster.members):
             super().learn(sorted(addresses_of(member.peer_urls)))
-            if (
-                member.incarnation
-            ):  # once the old member is replaced, only the others show whose cluster it is
+            # Once the old member is replaced, only the other members identify the cluster.
+            if member.incarnation:
                 self._incarnations.setdefault(member.node_id, member.incarnation)
         self._has_met_cluster |= bool(clusters)
         if self._is_removed and not self._has_met_cluster:
@@ -118,7 +117,9 @@ class Rejoining(Discovery):
     def _is_own(self, cluster: ClusterDescription) -> bool:
         old = self._old
         has_marker = evictions.marker(old.node_id, old.incarnation) in cluster.removed
-        return cluster.cluster_id == old.cluster_id and (has_marker or _has_met(cluster, self._incarnations))
+        return cluster.cluster_id == old.cluster_id and (
+            has_marker or _matches_incarnations(cluster, self._incarnations)
+        )
 
 
 def _is_evicted(old_id: NodeId, name: str, clusters: Sequence[ClusterDescription]) -> bool:
@@ -127,13 +128,12 @@ def _is_evicted(old_id: NodeId, name: str, clusters: Sequence[ClusterDescription
     return may_return(old_id, name, removed)
 
 
-def _has_met(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:
+def _matches_incarnations(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:
     """Whether a running cluster lists at least one of these incarnations and contradicts none. Ids are not
     proof: a cluster bootstrapped again with the same settings has the same ids."""
-    both = [each for each in cluster.members if each.incarnation and each.node_id in incarnations]
-    return {each.incarnation == incarnations[each.node_id] for each in both} == {
-        True
-    } and not cluster.is_founding
+    common_members = [each for each in cluster.members if each.incarnation and each.node_id in incarnations]
+    matches = {each.incarnation == incarnations[each.node_id] for each in common_members}
+    return matches == {True} and not cluster.is_founding
 
 
 def _without_place(

@@ -152,8 +152,8 @@ class Installer(Plugin):
     def compare(self, sender: NodeId, terms: TermHistory) -> LogsDiverged | None:
         """Check by term history that the snapshot's `sender` has every locally committed entry. Return None
         if so. Otherwise stop this node and return the error."""
-        own = self._intents.terms.through(self._core.view.commit_index, self._core.view.log)
-        index = own.first_difference(terms)
+        local_terms = self._intents.terms.through(self._core.view.commit_index, self._core.view.log)
+        index = local_terms.first_difference(terms)
         if not index:
             return None
         error = LogsDiverged(index, self._core.view.node_id, sender)
@@ -218,7 +218,7 @@ class Installer(Plugin):
 
     def log_replaced(self) -> None:
         """Finish, now that the log durably starts after the snapshot, and the core knows."""
-        self._worker.submit(self._intents.clear_installing, self._forgotten)
+        self._worker.submit(self._intents.clear_installing, self._on_intent_cleared)
         self._finish()
 
     def stop(self) -> None:
@@ -273,7 +273,7 @@ class Installer(Plugin):
             outcome.set_result(Outcome.INSTALLED)
         self._installed()
 
-    def _forgotten(self, _: Any, error: BaseException | None) -> None:
+    def _on_intent_cleared(self, _: Any, error: BaseException | None) -> None:
         if error is not None:
             self._failed(error)
 

@@ -1,6 +1,6 @@
 """Sends a snapshot to each member that needs entries which the log no longer has.
 
-    wanted -> attempt -> ended: the core is told, and probes the member
+    wanted -> attempt -> ended: the core is notified, and probes the member
               |    ^
               v    |  after a backoff, or when a member that was away comes back
               interrupted: the snapshot is held for a while, and the next attempt resumes after the last
