@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -289,6 +289,61 @@ async def test_a_handler_that_drops_the_list_refuses_no_step(world: World, shop:
     await approve(world)
     assert await outcome(world, order) is None
     assert shop.ledger == ["charge", "ship"]
+
+
+@pytest.mark.parametrize(
+    ("action", "ledger"),
+    [("rollback?", ["reserve", "undo reserve"]), ("stop?", ["reserve"]), ("send?message=end", ["reserve"])],
+    ids=["cancelled", "stopped", "succeeded"],
+)
+@virtually
+async def test_a_step_does_not_begin_if_its_workflow_ends_while_the_barrier_lists_its_rows(
+    world: World, shop: Shop, action: str, ledger: list[str]
+) -> None:
+    async def order(run: Run) -> None:
+        await shop.book(run, "reserve")
+        await run.receive("approval")
+        charge = asyncio.ensure_future(shop.book(run, "charge"))
+        await run.receive("end")
+        charge.cancel()
+
+    async def act_during_the_call(_: Process) -> None:
+        del world.hooks["call begins"]
+        with suppress(asyncio.CancelledError):  # as in a thread
+            await act(world, action)
+            await asyncio.sleep(1)
+
+    await restore_after(None, world, order)
+    await act(world, "release?")
+    async with running(world, order):
+        await asyncio.sleep(1)
+        world.hooks["call begins"] = act_during_the_call
+        await approve(world)
+        await asyncio.sleep(3)
+    assert await world.status("1") in ("succeed", "failed")
+    assert shop.ledger == ledger
+
+
+@virtually
+async def test_a_check_of_the_barriers_ends_with_its_release_even_in_a_thread(world, shop: Shop) -> None:
+    async def release_during_the_call(_: Process) -> None:
+        del world.hooks["call begins"]
+        with suppress(asyncio.CancelledError):  # as in a thread
+            await act(world, "release?")
+            await asyncio.sleep(1)
+
+    async def order(run: Run) -> None:
+        await shop.book(run, "reserve")
+        await run.receive("approval")
+
+    await restore_after(None, world, order)
+    shop.is_down = True
+    async with running(world, order):
+        while holds.UNCHECKED not in await world.attention("1"):  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        world.hooks["call begins"] = release_during_the_call
+        await asyncio.sleep(30)
+        assert await world.attention("1") == ""
 
 
 @virtually

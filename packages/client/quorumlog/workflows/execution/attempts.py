@@ -193,11 +193,9 @@ class Attempts:
             try:
                 if limit and (attempts > 1 or is_resumed):  # the entry `begun` stands for the first
                     await self.execution.record_attempt(operation, attempts)
-                    if self._is_stopped:
-                        raise Gone
                 is_unsure, operation.may_have_run = operation.may_have_run, True
                 return self._outcome(began, attempts, await self._attempt(attempts, is_unsure=is_unsure))
-            except Gone:  # it has not run: the claim is over, or the worker is shutting down
+            except Gone:  # it has not run: it was stopped, or the claim is over
                 if limit:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
@@ -294,6 +292,9 @@ class Attempts:
         return self.execution.lost_steps.attempt(self.operation, self._call, is_undo=self.is_undo)
 
     def _call(self) -> Awaitable[Any]:
+        """Call the step. Raises Gone if it was stopped, perhaps while an earlier call asked its barrier."""
+        if self._is_stopped:
+            raise Gone
         attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))
         if self._work.timeout_s is None:
             return attempt

@@ -57,8 +57,8 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
         if step.type == "post" and not step.has_barrier:  # asking it could repeat the effect
             unchecked = unchecked or (step if is_done and step.undo else None)
             continue
-        look_up = partial(execution.lost_steps.look_up, operation, operation.work.look_up)
-        state = await start_task(_ask(execution, step, look_up), (operation.context or Context()).copy())
+        call = partial(_call_barrier, operation.work.look_up, operation.context or Context())
+        state = await _ask(execution, step, partial(execution.lost_steps.look_up, operation, call))
         if not is_done:
             continue
         if step.id in undone:
@@ -94,8 +94,7 @@ async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awa
     """Return what a barrier knows of a step. Failures are retried, like those of the step itself."""
     for failures in count(1):
         try:
-            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                await look_up()
+            await look_up()
             break
         except Exception as error:
             if isinstance(error, Refused):
@@ -111,6 +110,22 @@ async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awa
                 )
         await asyncio.sleep(backoff_s(failures - 1, first_s=0.5, max_s=10))
     return "done"
+
+
+async def _call_barrier(look_up: Callable[[], Awaitable[object]], context: Context) -> None:
+    """Make one look-up in a task of its own, since a call in a thread would swallow a cancellation."""
+
+    async def call() -> None:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+            await look_up()
+
+    task = start_task(call(), context.copy())
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log it
+    try:
+        await asyncio.wait([task])
+    finally:
+        task.cancel()
+    task.result()
 
 
 def held_as_resent(execution: ExecutionState) -> Held:
