@@ -101,11 +101,16 @@ class RelayProcess(ClientProcess, Transport):
         relay = outbox.Relay(self.simulation.shop.connect, headers={}, timeout_s=TIMEOUT_S, poll_s=0.1)
         delivery = Delivery(TIMEOUT_S, relay._brokers, relay._credentials)
         delivery._transports["workflow"] = self
-        await relay._work(delivery, _ThisThread(), asyncio.get_running_loop().create_future())
+        delivery.workflow_requests = lambda: self._requests
+        delivery.calls_workflows.set()
+        thread, never = _ThisThread(), asyncio.get_running_loop().create_future()
+        await asyncio.gather(
+            relay._work(delivery, thread, never), relay._resend_after_restores(delivery, thread)
+        )
 
     async def deliver(self, message):
         history, request = self._history, json.loads(message.payload)
-        gid, is_start = request["gid"], message.url == START_URL
+        gid, is_start = request["gid"], message.url.startswith(START_URL)
         what = f"the start of {gid}" if is_start else f"{request['name']}{request['data']} to {gid}"
         history.note(f"{self.name} delivers {what}")
         if ROLLED_BACK in (gid, request.get("name")):
