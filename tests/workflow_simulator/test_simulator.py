@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorumlog._protocol.holds import UNCHECKED
 from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 from tests.workflow_simulator import checks
 from tests.workflow_simulator.__main__ import main
@@ -79,6 +80,18 @@ def test_an_event_is_late_only_by_the_clocks_of_all_nodes(lag_s, is_late):
     history.sent["w", "e"], history.clock_lag_s = 1.02, lag_s
     history.waits.add(("w", "e", 0, True))
     assert any(checks._events(history, "w", record)) == is_late
+
+
+def test_a_restore_is_followed_by_resent_starts_and_by_checks_of_barriers():
+    body = [Step("s1", "transaction", has_undo=True), Sleep(1.0), Step("s2", "transaction")]
+    for seed in range(SEEDS_MAX):
+        result = simulate(seed, body, faults=("restore",), cancels=(0,))
+        trace = "\n".join(result.lines())
+        assert result.violation is None
+        assert UNCHECKED not in trace
+        if "delivers the start" in trace.partition("the backup is restored")[2]:
+            return
+    pytest.fail("no relay has sent a start again")
 
 
 def _gather(*branches):

@@ -11,6 +11,7 @@ from quorumlog.http import Reply
 from quorumlog.nodes import Node
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows import Workflows
+from quorumlog.workflows.execution.attempts import Attempts
 from quorumlog.workflows.execution.execution import Execution
 from quorumlog.workflows.execution.state import CALLER
 from quorumlog.workflows.journal.connection import HttpTransport
@@ -235,8 +236,9 @@ class Threads(StepThreads):
     def _begin(self, step, function):
         loop, ended = asyncio.get_running_loop(), Future()
         ended.set_running_or_notify_cancel()
-        caller = CALLER.get()  # None for the look-up of a barrier after a restore
-        key = caller and (caller.execution.gid, caller.operation.id)
+        caller = CALLER.get()
+        is_step = isinstance(caller, Attempts)  # or it is the look-up of a barrier after a restore
+        key = caller.execution.gid, caller.operation.id if is_step else None
         self.running[key] += 1
         ended.add_done_callback(lambda _: self.running.subtract([key]))
 
@@ -246,7 +248,7 @@ class Threads(StepThreads):
             except Exception as error:
                 loop.call_later(self._shop.duration_s(), ended.set_exception, error)
 
-        hang_s = self._shop.hang_s() if caller and caller.timeout else 0
+        hang_s = self._shop.hang_s() if is_step and caller.timeout else 0
         loop.call_later(self._shop.duration_s() + hang_s, call, context=copy_context())
         return ended
 
