@@ -1,6 +1,6 @@
 """Replicate your own state machine: see docs/raft/embedding.md, and Node.
 
-These are the public names; whatever is not listed here may change without notice.
+These are the public names. Anything not listed here may change without notice.
 """
 
 import logging
@@ -182,5 +182,5 @@ __all__ = [
     "sync_path",
 ]
 
-# A library is silent unless its user asks: without a handler, warnings would go to standard error.
+# Without a handler, warnings would go to stderr even if the application has not configured logging.
 logging.getLogger(__name__).addHandler(logging.NullHandler())

@@ -1,5 +1,6 @@
-"""What a server needs to start a member from an empty data directory, without being told whether it founds a
-cluster, joins one, or has lost its disk. raft/runtime/membership/join_rules.py has the rules.
+"""Helpers for starting a member from an empty data directory, when the server does not know whether it is
+bootstrapping a cluster, joining one, or recovering from a lost disk. See
+raft/runtime/membership/join_rules.py.
 
 Most programs need only `Node.admit` and `Node.join`.
 """

@@ -1,5 +1,4 @@
-"""What the store, the server and the command need of this library besides its public names. It may change in
-any release."""
+"""Non-public names used by the store, the server and the CLI. They may change in any release."""
 
 from raft.core.acks.policy import AckView, judge, policy_index
 from raft.core.acks.types import ACK_REPLICAS_MAX, LABELS_MAX, TIMEOUT_MS_MAX, check_label

@@ -1,8 +1,8 @@
-"""Readers of stored forms that are no longer written.
+"""Readers for on-disk formats that are no longer written.
 
-Those that are only a branch of today's reader stay there: a high-water slot of version 1
-(storage/high_water.py), and a failures.json without `last_index` (json_machine/vote_files.py). Segments of
-all versions are read alike (storage/record.py).
+Formats that need only a branch in the current reader are handled there: version 1 high-water slots
+(storage/high_water.py), and a failures.json without `last_index` (json_machine/vote_files.py). All segment
+versions share one reader (storage/record.py).
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from zlib import crc32
 
 
 def complete_image_header(header: dict[str, Any]) -> dict[str, Any]:
-    """Return the header of a JsonMachine's image that has no `header_crc32`, with a complete `history`.
-    Raises ValueError if its history is damaged.
+    """Upgrade a JsonMachine image header that has no `header_crc32` by completing its `history`. Raises
+    ValueError if the history is corrupt.
 
     The history may be missing, or have only the version. The record of outcomes then begins after the image.
     """

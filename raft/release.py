@@ -1,6 +1,6 @@
 """The release number, and the rule for which releases work together (ADR 0058).
 
-A release works with the previous minor release and the next one, and with no other. Members name their
+A release works with the previous minor release and the next one, and with no other. Members report their
 release in the peer handshake, the coordinator's executors in their heartbeats, and workers in their polls.
 """
 
@@ -11,14 +11,14 @@ from typing import Final
 RELEASE: Final = 13
 """The minor version of this release."""
 UNNUMBERED: Final = 12
-"""The last release that names no number. A process that names none counts as this one."""
+"""The last release that reports no number. A process that reports none is assumed to run it."""
 OUTDATED: Final = 9
-"""Stands for the release of a process that names no number, but lacks an ability that `UNNUMBERED` has."""
+"""The release assumed for a process that reports no number and lacks a capability of `UNNUMBERED`."""
 
 
 def why_incompatible(who: str, release: int) -> str | None:
     """Return why this release cannot work with `who`, a process of `release`, or None if it can. `release` is
-    0 if the process names none. The caller adds what to do."""
+    0 if the process reports none. The caller appends the remedy."""
     release = release or UNNUMBERED
     if abs(release - RELEASE) <= 1:
         return None

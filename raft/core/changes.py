@@ -3,11 +3,10 @@
     simple C --enter--> joint (C', C) --leave--> simple C'         if the voters change
     simple C --enter--> simple C'                                  if they do not
 
-A change of the voters always uses joint consensus, even for a single voter (dissertation 4.3). Learners and
-members' details change at once, since they affect no quorum. So do the kinds of commands that the log may
-hold, and the ack policy; each of these is the only thing in its change. A policy that the members could not
-meet is refused. So is a strict change after which the members could no longer meet the present policy (ADR
-0015).
+Changing the voters always uses joint consensus, even for a single voter (dissertation 4.3). Learners, member
+details, the allowed command kinds and the ack policy change in one step, since they affect no quorum. The
+last two must each be changed on their own. A policy that the members could not meet is refused, as is a
+strict change after which they could no longer meet the current policy (ADR 0015).
 """
 
 from __future__ import annotations
@@ -68,8 +67,7 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
     if len(new.members) > MEMBERS_MAX:
         raise ChangeRefused(ChangeRefusal.TOO_MANY_MEMBERS)
     required = current.ack.policy.requirement
-    # If a forced change has made the policy impossible before, that must not block the change that repairs
-    # it.
+    # If a forced change has already made the policy unsatisfiable, do not block the repair.
     if (
         change.is_strict
         and unsatisfiable_reasons(required, new)
@@ -97,11 +95,11 @@ def is_bookkeeping(before: Membership, after: Membership) -> bool:
 
 
 def is_at_risk(current: Membership, new: Membership, heard: Set[NodeId]) -> bool:
-    """Whether the members that are `heard` would be no majority of the voters that `new` leads to.
+    """Whether the `heard` (recently active) members would fall short of a majority of the new voters.
 
     A member that is just being added does not count as heard: it may never be started. A cluster of one may
-    add a second voter all the same, since there is no other way to grow it. If that was not a learner before,
-    the cluster stands still until it runs. etcd does the same.
+    add a second voter anyway, since it has no other way to grow. Unless that voter was a learner, the cluster
+    is unavailable until it starts. etcd does the same.
     """
     if new.voters == current.voters or (len(current.voters) == 1 and current.voters < new.voters):
         return False
@@ -109,20 +107,19 @@ def is_at_risk(current: Membership, new: Membership, heard: Set[NodeId]) -> bool
 
 
 def counting(requirement: AckRequirement, membership: Membership) -> frozenset[NodeId]:
-    """Return the members that count for `requirement`, the leader among them."""
+    """Return the members that count for `requirement`, including the leader."""
     if requirement.counts_learners:
         return membership.voters | membership.learners | membership.learners_next
     return membership.voters
 
 
 def unsatisfiable_reasons(requirement: AckRequirement, membership: Membership) -> Sequence[str]:
-    """Return, in words, the parts of `requirement` that `membership` could never meet, whoever leads; empty
-    if it can meet all."""
+    """Describe the parts of `requirement` that `membership` could never meet, under any leader."""
     return _shortfalls(requirement, membership, counting(requirement, membership))
 
 
 def pair_meets_policy(membership: Membership, leader: NodeId, member: NodeId) -> bool:
-    """Whether the ack policy, if any, holds no commit back, and is met by the disks of these two."""
+    """Whether the ack policy, if any, gates no commits and is met by the disks of `leader` and `member`."""
     policy = membership.ack.policy
     if not policy.is_on:
         return True
@@ -135,16 +132,16 @@ def pair_meets_policy(membership: Membership, leader: NodeId, member: NodeId) ->
 
 
 def _shortfalls(requirement: AckRequirement, membership: Membership, counts: Set[NodeId]) -> Sequence[str]:
-    faults = []
+    reasons = []
     others = max(len(counts) - 1, 0)
     if requirement.replicas > others:
-        faults.append(f"it needs {requirement.replicas} replicas besides the leader, but has only {others}")
+        reasons.append(f"it needs {requirement.replicas} replicas besides the leader, but has only {others}")
     labels = [label for member, labels in membership.labels if member in counts for label in labels]
     for rule in requirement.rules:
         values = [value for name, value in labels if name == rule.label]
         if (values.count(rule.value) if rule.value else len(set(values))) < rule.count:
-            faults.append(f"{rule}: too few members that count have such a label")
-    return faults
+            reasons.append(f"{rule}: too few members that count have such a label")
+    return reasons
 
 
 def _changes_members(change: MembershipChange) -> bool:
@@ -158,7 +155,7 @@ def _with_policy(current: Membership, change: MembershipChange) -> Membership:
         raise ChangeRefused(ChangeRefusal.ACKS_IMPOSSIBLE)
     new = replace(current, ack=AckSettings(change.ack, _state_under(change.ack, current.ack)))
     if new == current:
-        # Also if this very change was requested twice because its answer was lost.
+        # This includes a retry of a change whose reply was lost.
         raise ChangeRefused(ChangeRefusal.NOTHING_TO_DO)
     if change.ack_before is not None and change.ack_before != current.ack.policy:
         raise ChangeRefused(ChangeRefusal.ACKS_CHANGED)
@@ -173,9 +170,8 @@ def _with_kinds(current: Membership, change: MembershipChange) -> Membership:
 
 
 def _state_under(policy: AckPolicy, before: AckSettings) -> AckState:
-    """Return the state in which `policy` begins. It is SYNC only if the policy promises something new.
-    Otherwise a change of a timeout, made while a member is missing, would let every write wait for that
-    member again."""
+    """Return the initial state for `policy`. It resets to SYNC only if the guarantee changes. Otherwise,
+    changing a timeout while a member is down would make every write wait for that member again."""
 
     def promise(of: AckPolicy) -> object:
         return of.requirement, of.wait_point, of.on_timeout
@@ -205,8 +201,8 @@ def _check_names(current: Membership, change: MembershipChange) -> None:
         if node_id in current.removed:
             raise ChangeRefused(ChangeRefusal.ID_USED, node_id)
         if current.details and node_id not in current.members and node_id not in detailed:
-            # Somebody wants to promote a learner, but the entry that added it was truncated. It would be a
-            # voter without an address, to which nobody could send anything.
+            # The entry that added this learner was truncated. Promoting it would create an unreachable voter
+            # without an address.
             raise ChangeRefused(ChangeRefusal.UNKNOWN_MEMBER, node_id)
     for node_id in sorted(change.removes):
         if node_id not in current.members:

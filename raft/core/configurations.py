@@ -1,13 +1,11 @@
-"""Tracks which configuration is in force at each index. One takes effect when it is appended, committed or
-not.
+"""Tracks the configuration in force at each index. A configuration takes effect as soon as it is appended.
 
     base ---- entry ---- entry ---- entry
               ^committed            ^newest: decides votes, commits, reads and the quorum check
 
-The newest entry in the log decides (dissertation 4.1). If another leader replaces that entry, its
-configuration goes with it, and the one before it is in force again (known bug 42). The base stands for
-everything that the log no longer has. In a complete log it is the configuration of the first start, at index
-0.
+The newest entry in the log decides (dissertation 4.1). If another leader replaces that entry, the previous
+configuration is in force again (known bug 42). The base stands for the compacted part of the log. In an
+uncompacted log it is the bootstrap configuration, at index 0.
 
 After a crash all of this is read from the log again (known bug 21).
 """
@@ -41,7 +39,7 @@ class Configurations:
     newest: Configuration
     """Decides votes, commits, reads and the quorum check, although it may still be rolled back."""
     committed: Configuration
-    """The last committed one. It is `newest` itself unless a change is under way."""
+    """The last committed configuration. Identical to `newest` unless a change is in progress."""
 
     def __init__(
         self,
@@ -63,18 +61,17 @@ class Configurations:
 
     @property
     def possible(self) -> Sequence[Configuration]:
-        """The committed configuration and all later ones: each of them may be in force in the end."""
+        """The committed configuration and all later ones, any of which may end up in force."""
         return self._history[self._committed_position :]
 
     def may_elect(self, node_id: NodeId) -> bool:
-        """Whether `node_id` votes in the newest configuration, or in one that may come back. Until the newest
-        is committed, the vote of a member that it removes may be needed, and that member may have the longest
-        log."""
+        """Whether `node_id` votes in the newest configuration, or in one that a truncation may restore. Until
+        the newest is committed, the vote of a member that it removes may be needed, and that member may have
+        the longest log."""
         return any(configuration.membership.is_voter(node_id) for configuration in self.possible)
 
     def at(self, index: LogIndex) -> Configuration:
-        """Return the configuration in force at `index`: a snapshot that ends there contains it (known bug
-        22)."""
+        """Return the configuration at `index`, which a snapshot there must contain (known bug 22)."""
         for configuration in reversed(self._history):
             if configuration.index <= index:
                 return configuration
@@ -86,7 +83,7 @@ class Configurations:
         self._history.append(self.newest)
 
     def truncate(self, first: LogIndex) -> bool:
-        """Record that the entries from `first` on are gone. Return whether a configuration went with them."""
+        """Record a truncation from `first` on. Return whether it removed a configuration."""
         if self._history[-1].index < first:
             return False
         # The base stays: committed entries are never truncated.
@@ -102,8 +99,7 @@ class Configurations:
         self._refresh()
 
     def commit_to(self, commit_index: LogIndex) -> bool:
-        """Record the commit index, which never falls. Return whether another configuration is now
-        committed."""
+        """Advance to `commit_index`. Return whether the committed configuration changed."""
         position = self._committed_position
         last = len(self._history) - 1
         while position < last and self._history[position + 1].index <= commit_index:
@@ -115,7 +111,7 @@ class Configurations:
         return True
 
     def forget(self, first_index: LogIndex) -> None:
-        """Record that the log begins at `first_index`: nobody asks for earlier configurations."""
+        """Drop the configurations that are obsolete now that the log begins at `first_index`."""
         kept = 0
         while kept < self._committed_position and self._history[kept + 1].index < first_index:
             kept += 1

@@ -1,12 +1,12 @@
 """Timers for the messages that a leader defers, because they usually turn out to be unnecessary.
 
     a new commit index      the next append carries it (Config.delays_commits)
-    a round of reads        the quorum that was quickest last time confirms it (Config.asks_quorum_first)
+    a read round            the previous round's fastest quorum confirms it (Config.asks_quorum_first)
     the next round          it collects reads until the previous one is confirmed (reads.py)
     the next append         under load, it collects entries until the previous one is acknowledged
 
-The next heartbeat would make up for all four. These timers do so sooner, and only affect latency. At most one
-of each kind runs, and none is ever cancelled: a timer that finds newer work is requested again.
+The next heartbeat would flush all four. These timers do so sooner, and affect only latency. At most one timer
+of each kind runs. Timers are never cancelled: one that finds newer work is requested again.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raft.core.leader import Leadership
 
 ROUND_DELAY_S: Final = 0.003
-"""When a round of reads is overdue: the other members are then asked too, and the next round may begin. It
-takes up to twice as long if the round closely follows another."""
+"""The delay after which a read round is overdue: it is then sent to the remaining members, and the next round
+may begin. The delay can double if the round closely follows another."""
 
 APPEND_DELAY_FACTOR: Final = 3
 """A busy leader holds entries back for this many times the delay of its event loop, or up to twice as long.
@@ -29,8 +29,6 @@ So batches grow with the load, but do not wait for a round trip to a distant mem
 
 
 class DeferredMessages:
-    """The timers of one leader."""
-
     __slots__ = ("_leadership", "_log", "_running")
 
     def __init__(self, leadership: Leadership, log: RaftLog) -> None:
@@ -39,7 +37,7 @@ class DeferredMessages:
         self._running: set[TimerKind] = set()
 
     def request_timers(self) -> tuple[Timer, ...]:
-        """Return a timer for each kind of message that is deferred, and has none."""
+        """Return a timer for each kind of deferred message that has none running."""
         leadership, log = self._leadership, self._log
         timers: tuple[Timer, ...] = ()
         if leadership.eager_commit_index < log.commit_index:
@@ -57,7 +55,7 @@ class DeferredMessages:
         return (Timer(delay_s, kind, self._leadership.term, position),)
 
     def timer_fired(self, timer: Timer) -> None:
-        """Send what has waited since `timer` was requested."""
+        """Send the messages deferred since `timer` was requested."""
         leadership = self._leadership
         self._running.discard(timer.kind)
         match timer.kind:

@@ -10,10 +10,10 @@ from raft.core.messages import ChangeRequest, Propose
 from raft.core.types import NodeId
 
 REQUESTS_KEPT_MAX = 1024
-"""Request ids remembered of one run. A request that comes after so many later ones counts as seen."""
+"""The number of request ids remembered per run. Older ids are treated as duplicates."""
 
 RUNS_KEPT_MAX = 256
-"""Runs remembered of all members in one term. Each restart of a member begins a run."""
+"""The number of runs remembered per term, across all members. Each restart of a member begins a run."""
 
 
 class SeenRequests:
@@ -40,7 +40,7 @@ class SeenRequests:
 def is_duplicate(
     seen_by_run: dict[tuple[NodeId, int], SeenRequests], request: Propose | ChangeRequest
 ) -> bool:
-    """Record `request`, and return whether it has come before."""
+    """Record `request`, and return whether it is a duplicate."""
     run = (request.sender, request.run_id)
     seen = seen_by_run.get(run)
     if seen is None:

@@ -41,9 +41,9 @@ class ElectionTimer:
         self.elapsed_ticks = 0
         """Since the last `restart` or `reset`. A leader sets it to 0 at each check of its quorum."""
         self._suspicion_left_ticks = 0
-        """For how long this member goes on asking whether its leader lives; 0: it does not suspect it."""
+        """The remaining ticks for which this member suspects its leader; 0 if it does not."""
         self._postponed_ticks: int | None = None
-        """What is left of the postponement; None if there was none since the last election or leader."""
+        """The remaining postponement; None if there was none since the last election or leader."""
         self.yields = False
         """Whether to let the other members campaign first."""
         self._draw()
@@ -65,13 +65,13 @@ class ElectionTimer:
             self._postponed_ticks -= 1
 
     def restart(self, role: Role) -> None:
-        """Start the timer anew, because this member enters `role`."""
+        """Restart the timer on entering `role`."""
         self.elapsed_ticks = 0
         if role is Role.CANDIDATE:
             self._postponed_ticks = None
         if role is Role.LEADER:
             self._suspicion_left_ticks = 0
-        # A candidate waits for disks, which may be slow: asking again before they answer costs a term.
+        # Votes wait for possibly slow disks, and a candidate that retries too early wastes a term.
         if self._suspicion_left_ticks and role is not Role.CANDIDATE:
             self._draw_short()
         else:
@@ -93,9 +93,9 @@ class ElectionTimer:
         self._deadline_ticks = 1
 
     def postpone(self) -> bool:
-        """Do not expire for half an election timeout from the first call. Return whether that still lasts.
+        """Suspend expiry for half an election timeout from the first call. Return whether still suspended.
 
-        Further calls add nothing, or members that cannot win could hold back the only one that can.
+        Later calls do not extend it, or members that cannot win could starve the only one that can.
         """
         if self._postponed_ticks is None:
             self._postponed_ticks = self._config.election_timeout_ticks // 2
@@ -112,5 +112,5 @@ class ElectionTimer:
         self._deadline_ticks = self._random.randrange(timeout, 2 * timeout)
 
     def _draw_short(self) -> None:
-        """Draw a timeout of a few ticks, so that members whose attempts have collided retry apart."""
+        """Pick a random timeout of a few ticks, so that colliding candidates retry at different times."""
         self._deadline_ticks = self._random.randrange(1, 1 + self._config.suspicion_ticks_max)

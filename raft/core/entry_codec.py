@@ -4,8 +4,8 @@ A block is a sequence of entries, each with a header (index u64, term u64, kind 
 and its data. There is no count: a block ends where its bytes end, so entries are encoded once and blocks can
 be joined. The record or message around a block has its length and a checksum.
 
-Encoding and decoding make the same checks, so that corruption spreads neither to a disk nor from it: indexes
-have no gap, terms do not fall, kinds are known, and lengths are within their limits. Every fault raises
+Encoding and decoding run the same checks, so that corruption spreads neither to nor from disk: indexes are
+contiguous, terms never decrease, kinds are known, and lengths are within their limits. Every violation raises
 ValueError, since only the caller knows where the bytes came from.
 """
 
@@ -18,11 +18,11 @@ from typing import NamedTuple
 from raft.core.types import Entry, EntryKind, LogIndex, Term
 
 ENTRY_DATA_BYTES_MAX = 64 * 1024 * 1024
-"""Data of one entry. This is far above any sensible command (etcd: 1.5 MiB per request). It only prevents a
-wrong length from filling the memory."""
+"""The limit on one entry's data, far above any sensible command (etcd: 1.5 MiB per request). It only keeps a
+corrupt length from exhausting memory."""
 
 BLOCK_ENTRIES_MAX = 1 << 20
-"""Entries in one block. A message of 1 MiB holds at most 50,000 even if all are empty."""
+"""The limit on entries per block. A 1 MiB message holds at most 50,000, even if all are empty."""
 
 _HEADER = struct.Struct("<QQBI")
 ENTRY_HEADER_BYTES = _HEADER.size
@@ -31,7 +31,7 @@ _MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 
 
 class BlockScan(NamedTuple):
-    """What is in a block, without the entries' data except that of MEMBERSHIP entries."""
+    """A summary of a block. It includes the data of MEMBERSHIP entries only."""
 
     first_index: LogIndex
     """0 if the block is empty."""
@@ -47,8 +47,7 @@ def encode_entries(
 ) -> bytes:
     """Return `entries` as a block. Raises ValueError if they are not contiguous or too large.
 
-    This adds (index, data) of each MEMBERSHIP entry to `memberships`: the log's writer needs them, and should
-    not have to go through the entries again.
+    Appends (index, data) of each MEMBERSHIP entry to `memberships`, which saves the log writer a second pass.
     """
     if not entries:
         return b""
@@ -115,7 +114,7 @@ def decode_entries(block: bytes) -> list[Entry]:
 def scan_entries(block: bytes | memoryview) -> BlockScan:
     """Check a block as `decode_entries` does, but read only the headers and the data of MEMBERSHIP entries.
 
-    A restart reads the whole log, and would spend most of its time on making an object for each entry.
+    Startup scans the whole log, and would otherwise spend most of its time creating Entry objects.
     """
     unpack = _HEADER.unpack_from
     size = len(block)
@@ -154,7 +153,6 @@ def scan_entries(block: bytes | memoryview) -> BlockScan:
 
 
 def _check(index: int, term: int, kind: int, length: int, expected: int, last_term: int) -> None:
-    """Raise ValueError if a header is not valid at this place."""
     if index != expected or term < max(last_term, 1) or kind > _KIND_MAX or length > ENTRY_DATA_BYTES_MAX:
         raise ValueError(_fault(index, term, kind, length, expected, last_term))
 

@@ -26,14 +26,14 @@ class DropReason(IntEnum):
 
 
 class ChangeRefusal(IntEnum):
-    """Why a change of the membership never entered a log. On the wire: never renumber."""
+    """Why a membership change never entered a log. On the wire: never renumber."""
 
     NOT_LEADER = 0
     NOT_READY = 1
     """The leader is new, and no entry of its term is committed yet. Until then, a change of an older
     leader may still be committed (known bug 41)."""
     PENDING = 2
-    """Another change is under way."""
+    """Another change is in progress."""
     NOT_JOINT = 3
     """There is no joint configuration to leave."""
     UNKNOWN_MEMBER = 4
@@ -53,7 +53,7 @@ class ChangeRefusal(IntEnum):
     ACKS_IMPOSSIBLE = 15
     """The members could not meet the ack policy, now or after the change."""
     ACKS_CHANGED = 16
-    """The ack policy is no longer the one from which the new one was derived."""
+    """The ack policy has changed since the new policy was derived from it."""
 
 
 class RaftError(Exception):
@@ -87,7 +87,7 @@ class ProposalDropped(RaftError):
 
 
 class NotLeader(ProposalDropped):
-    """No leader is known here, or the known one is `leader_hint`."""
+    """This member is not the leader. `leader_hint` is the leader's id, if known."""
 
     def __init__(self, leader_hint: NodeId = NO_NODE, reason: str = "") -> None:
         hint = f"the leader is {leader_hint:x}" if leader_hint else "no leader is known"
@@ -203,7 +203,7 @@ class Stopping(ProposalDropped):
 
     @classmethod
     def after(cls, fault: BaseException | None) -> Self:
-        """Return the error of a node that stops by itself, if `fault` is given, or because it was told to."""
+        """Return the error for a shutdown that was caused by `fault`, or was requested if `fault` is None."""
         why = "" if fault is None else f" after a fault: {fault}"
         return cls(f"this node is shutting down{why}").because_of(fault)
 
@@ -213,8 +213,8 @@ class StateDiverged(Stopping):
 
 
 class StateDisputed(StateDiverged):
-    """The read barrier has passed, but this member's state differs from a voter's, and no majority shares
-    it. What the member knows of the membership is current."""
+    """The read barrier has passed, but this member's state differs from a voter's, and no majority shares it.
+    The member's view of the membership is current."""
 
 
 class UpgradeRequired(Stopping):
@@ -228,7 +228,7 @@ class Refused(RaftError):
 
 
 class JoinTimeout(RaftError):
-    """A new member has not finished joining in time. The same call resumes where this one has stopped."""
+    """A new member did not finish joining in time. Repeat the call to resume."""
 
     retryable = True
     applied = "unknown"
@@ -252,7 +252,7 @@ class Compacted(RaftError):
 
 
 class Unavailable(RaftError):
-    """The log position is not there yet."""
+    """The log position is beyond the last entry."""
 
 
 class StorageError(RaftError):

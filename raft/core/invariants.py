@@ -1,9 +1,8 @@
-"""Checks that every member makes before each Ready, in production too (design/invariants.md).
+"""Invariant checks that run before each Ready, also in production (design/invariants.md).
 
-The state of a member is a handful of numbers, and nearly every way to lose data breaks an order among them:
-an entry applied that is not committed, one committed that is not in the log, a term that falls, a second
-vote. Comparing them is cheap. A violation is a bug in this program, and stops the node: a dead
-member is better than a wrong result.
+Nearly every way to lose data violates an ordering among a handful of numbers: applying an uncommitted entry,
+committing an entry that is not in the log, a decreasing term, a second vote. These are cheap to check. A
+violation is a bug and stops the node, since a dead member is better than a wrong result.
 """
 
 from __future__ import annotations
@@ -19,8 +18,7 @@ if TYPE_CHECKING:
 
 
 def check_invariants(core: Raft, before: HardState) -> None:
-    """Raise InvariantViolation if the indexes are out of order, or the hard state has regressed from
-    `before`."""
+    """Raise InvariantViolation if the indexes are out of order, or the hard state has regressed."""
     log = core.log
     if not (
         log.applied_index <= log.applying_index <= log.commit_index <= log.last_index
@@ -31,14 +29,14 @@ def check_invariants(core: Raft, before: HardState) -> None:
             f" handed to the writer below {log.next_write_index}: commit index {log.commit_index}, applying"
             f" {log.applying_index}, applied {log.applied_index}"
         )
-    # Term and commit index never fall, and in a term the vote is given once.
+    # The term and commit index never decrease, and a member votes once per term.
     if (
         core.term < before.term
         or log.commit_index < before.commit_index
         or (core.voted_for != before.voted_for and before.voted_for != NO_NODE and core.term == before.term)
     ):
-        now = HardState(core.term, core.voted_for, log.commit_index)
-        raise InvariantViolation(f"the hard state goes from {before} to {now}")
+        current = HardState(core.term, core.voted_for, log.commit_index)
+        raise InvariantViolation(f"the hard state goes from {before} to {current}")
     if core.leadership is not None and core.voted_for != core.node_id:
         raise InvariantViolation(
             f"member {core.node_id:x} leads term {core.term}, and its vote is {core.voted_for:x}"

@@ -1,11 +1,11 @@
-"""Finds out which members each voter reaches, so that a leader can choose its successor (ADR 0053).
+"""Probes which members each voter can reach, so that a leader can choose its successor (ADR 0053).
 
     leader --LinkProbe--> voter --LinkProbe--> every other member
     leader <-LinkReport-- voter <-LinkReport--
 
 A voter reports the members that have answered it within an election timeout, so each link is tested in both
-directions. Among more than three voters the leader always probes, since it may have to hand over at any
-moment. Among fewer, it forms a majority with any voter that it hears, and probes only for the ack policy.
+directions. With more than three voters, the leader always probes, since it may have to hand over at any
+moment. With three or fewer, it forms a majority with any active voter, and probes only for the ack policy.
 
 This affects only who leads, never what is committed or acknowledged. Nothing is durable.
 """
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 PROBES_PER_TIMEOUT: Final = 4
 """Probes in each election timeout while a transfer is likely. One loss must not make a link look cut."""
 IDLE_PROBES_PER_TIMEOUT: Final = 2
-"""Probes in each election timeout at other times: the fewest with which no answer expires."""
+"""Probes per election timeout at other times: the minimum at which no reply expires."""
 
 
 class Links:
@@ -38,8 +38,8 @@ class Links:
         self._answer_left_ticks: dict[NodeId, int] = {}
         """At a follower: how much longer each member's last answer counts."""
         self._reports: dict[NodeId, frozenset[NodeId] | None] = {}
-        """At the leader: whom each responsive member reaches, according to its latest report. None after its
-        first report, which it sends before it has probed anyone."""
+        """At the leader: the members that each responsive member last reported reaching. None after its first
+        report, which it sends before it has probed anyone."""
         self.are_wanted = False
         """Whether the ack policy needs reports, however many voters there are."""
 
@@ -60,12 +60,14 @@ class Links:
 
     def tick(self) -> None:
         core, leadership = self._core, self._core.leadership
-        self._answer_left_ticks = {one: left - 1 for one, left in self._answer_left_ticks.items() if left}
+        self._answer_left_ticks = {
+            member: left - 1 for member, left in self._answer_left_ticks.items() if left
+        }
         if leadership is None or not (self.are_wanted or self._has_many_voters(leadership)):
             self._reports.clear()
             return
         self._reports = {
-            one: reached for one, reached in self._reports.items() if leadership.is_responsive(one)
+            member: reached for member, reached in self._reports.items() if leadership.is_responsive(member)
         }
         heard = leadership.heard()
         is_likely = self.are_wanted or core.placement.may_yield_to(heard & leadership.membership.voters)
@@ -74,7 +76,7 @@ class Links:
             self._probe(heard)
 
     def _has_many_voters(self, leadership: Leadership) -> bool:
-        """Whether there are more than three, including those that are being removed."""
+        """Whether there are more than three voters, including those being removed."""
         membership = leadership.membership
         return len(membership.voters | membership.voters_outgoing | {self._core.node_id}) > 3
 
@@ -83,7 +85,7 @@ class Links:
         reported = self._reports.get(voter)
         if reported is None:
             return None
-        # These have only just returned, and have answered no probe yet.
+        # These members have only just reconnected, and have not answered a probe yet.
         unknown = (member for member in leadership.heard() if self._reports.get(member) is None)
         return reported | {voter, self._core.node_id, *filter(leadership.is_responsive, unknown)}
 

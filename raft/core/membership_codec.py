@@ -5,8 +5,8 @@
     version 2: count u16, of each member with labels: id u64, labels; then the ack policy    (acks/codec.py)
     version 3: the same as version 2, but each part may be empty; then count u16, kinds of commands u8 each
 
-Numbers are little-endian, and the ids of a set are in rising order: each Membership has exactly one form. All
-faults are ValueError.
+Numbers are little-endian, and the ids of a set are sorted, so each Membership has exactly one encoding.
+Invalid input raises ValueError.
 
 The lowest version that can represent the configuration is written. Stored configurations are compared as
 bytes, so that must not change.
@@ -34,17 +34,17 @@ VERSION_WITH_ACKS = 2
 VERSION_WITH_KINDS = 3
 
 KIND_MAX = 255
-"""Highest kind of a command."""
+"""The highest command kind."""
 
 MEMBERS_MAX = 256
-"""Members of one configuration. 3 to 7 voters are sensible; this limit only bounds mistakes."""
+"""The limit on members per configuration. 3 to 7 voters are sensible; this only catches mistakes."""
 
 REMOVED_MAX = 4096
-"""Ids of removed members that are kept; beyond that, the oldest are dropped. Ids are random numbers of 64
-bits, and a cluster that replaces a member every day reaches this limit after eleven years."""
+"""How many ids of removed members are kept before the oldest are dropped. Ids are random 64-bit numbers, and
+a cluster that replaces a member every day reaches this limit after eleven years."""
 
 DETAILS_BYTES_MAX = 16 * 1024
-"""Details of one member."""
+"""The size limit of one member's details."""
 
 MEMBERSHIP_BYTES_MAX = (
     16
@@ -100,7 +100,7 @@ def encode_membership(membership: Membership) -> bytes:
     except struct.error as error:
         raise ValueError(f"not a membership: {error}") from None
     data = b"".join(parts)
-    # What is written must be readable: errors in memory must not reach a disk.
+    # Check the round trip, so that an invalid value never reaches the disk.
     if decode_membership(data) != membership:
         raise ValueError("not a membership: ids or details are out of order")
     return data
@@ -167,7 +167,7 @@ def decode_membership(data: bytes | memoryview) -> Membership:
         raise ValueError("too many members, or one that was removed twice")
     if any(node_id not in members for node_id, _ in details):
         raise ValueError("details of somebody who is not a member")
-    if any(node_id not in members or not of_one for node_id, of_one in labels):
+    if any(node_id not in members or not pairs for node_id, pairs in labels):
         raise ValueError("labels of somebody who is not a member, or an empty list of labels")
     return membership
 
@@ -176,10 +176,10 @@ def _read_acks(data: bytes, offset: int) -> tuple[list[tuple[NodeId, Labels]], A
     """Return the labels by member, the settings, and where they end."""
     (count,) = _COUNT.unpack_from(data, offset)
     offset += _COUNT.size
-    found = []
+    member_labels = []
     for _ in range(count):
         (node_id,) = _ID.unpack_from(data, offset)
         labels, offset = read_labels(data, offset + _ID.size)
-        found.append((node_id, labels))
+        member_labels.append((node_id, labels))
     ack, offset = read_settings(data, offset)
-    return found, ack, offset
+    return member_labels, ack, offset

@@ -2,11 +2,11 @@
 
 Each member has a *priority*, a label in the configuration. A member that is much slower than a majority
 counts as priority 0 (`Speed`). The leader transfers leadership to a voter with a higher priority than its
-own, once that voter has been *fit* for a hold time: it answers, keeps up with the log, has applied it, and
+own, once that voter has been *fit* for a hold time: it responds, keeps up with the log, has applied it, and
 reaches a majority (links.py).
 
-The ack policy comes before priorities. If some voter could meet it as the leader, those that could not are
-unfit, and a leader that cannot hands over whatever the priorities. acks/reachability.py finds out who could.
+The ack policy comes before priorities. If some voter could meet it as the leader, voters that could not are
+unfit, and a leader that cannot meet it hands over regardless of priorities (acks/reachability.py).
 
     the leader's priority                       hold time, in election timeouts
     any, if it cannot meet the ack policy       3
@@ -17,7 +17,7 @@ unfit, and a leader that cannot hands over whatever the priorities. acks/reachab
 The last row keeps leadership from flapping, whatever the cause: a member that keeps crashing, a transfer that
 keeps failing, or a load that slows down whoever leads. Writes may fail while the ack policy is unmet, so only
 earlier transfers for the policy delay another one for it. After an operator has moved the leader, priorities
-wait for `OPERATOR_HOLD`.
+are ignored for `OPERATOR_HOLD`.
 
 A member of priority 0 also campaigns later than the others. Nothing here affects who may get a vote: that
 member may have the only surviving copy of a committed entry. Nothing here is durable.
@@ -57,7 +57,7 @@ class LeaderReason(IntEnum):
     """Why the leader of a term was elected. On the wire: never renumber."""
 
     UNKNOWN = 0
-    """The leader has not said it yet."""
+    """The leader has not reported a reason yet."""
     START = 1
     TIMEOUT = 2
     GONE = 3
@@ -123,7 +123,7 @@ class Speed:
         return delay_ms > self._config.tick_ms and 0 < SLOW_FACTOR * self.quorum_delay_ms <= delay_ms
 
     def compare(self, membership: Membership, delays_ms: Mapping[NodeId, int]) -> None:
-        """At the leader: take the delays of the other members that have reported one recently."""
+        """At the leader: compute the quorum's delay from the delays that peers have recently reported."""
         known = {**delays_ms, self._config.node_id: self.delay_ms}
         ceiling = max(known.values()) + 1
         margin = membership.quorum_index({member: ceiling - delay for member, delay in known.items()})
@@ -153,22 +153,21 @@ class Placement:
         self._config = config
         self.speed = Speed(config)
         self._transfers: Counter[NodeId] = Counter()
-        """How often this member has recently chosen each other one, or has relieved it because it was
-        slow."""
+        """Per member, the recent transfers to it, and the takeovers from it because it was slow."""
         self._policy_transfers: Counter[NodeId] = Counter()
         """How many of those transfers were for the ack policy."""
         self._quiet_ticks = 0
         self._fit_ticks: dict[NodeId, int] = {}
         self.meets_policy: Mapping[NodeId, bool] = {}
-        """At the leader: whether each voter could meet the ack policy in its place, as far as is known."""
+        """At the leader: whether each voter could meet the ack policy as leader, where known."""
         self._meeting_ticks: dict[NodeId, int] = {}
         """For how long each fit voter could have met the ack policy while this member could not."""
         self._operator_ticks = 0
         self.reconfigure(membership)
 
     def reconfigure(self, membership: Membership) -> None:
-        found = ((member, priority_of(labels)) for member, labels in membership.labels)
-        self._priorities = {member: priority for member, priority in found if priority is not None}
+        priorities = ((member, priority_of(labels)) for member, labels in membership.labels)
+        self._priorities = {member: priority for member, priority in priorities if priority is not None}
 
     def priority(self, member: NodeId) -> int:
         return self._priorities.get(member, DEFAULT_PRIORITY)
@@ -192,7 +191,7 @@ class Placement:
         self._operator_ticks = OPERATOR_HOLD * self._config.election_timeout_ticks if is_requested else 0
 
     def back_off_from(self, member: NodeId, reason: LeaderReason) -> None:
-        """Lengthen the hold time of `member`, and begin it anew."""
+        """Lengthen and restart the hold time of `member`."""
         self._transfers[member] += 1
         if reason is LeaderReason.ACK_POLICY:
             self._policy_transfers[member] += 1
@@ -206,12 +205,14 @@ class Placement:
         return any(self.priority(voter) > own for voter in voters)
 
     def successors(self, fit: list[NodeId]) -> tuple[list[NodeId], LeaderReason]:
-        """At the leader, once a tick: take the other voters that are fit now. Return those that should lead
-        instead of this member, and why."""
+        """Given the other voters that are `fit`, return those that should replace this leader, and why.
+        Called once per tick."""
         meets = self.meets_policy
         if any(meets.values()):
             fit = [member for member in fit if meets.get(member, True)]
-        meeting = [] if meets.get(self._config.node_id, True) else [one for one in fit if meets.get(one)]
+        meeting = (
+            [] if meets.get(self._config.node_id, True) else [voter for voter in fit if meets.get(voter)]
+        )
         self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
         self._meeting_ticks = {member: self._meeting_ticks.get(member, 0) + 1 for member in meeting}
         if due := self._held(self._meeting_ticks, ACK_POLICY_HOLD, self._policy_transfers):
@@ -225,7 +226,11 @@ class Placement:
     def _held(self, ticks: Mapping[NodeId, int], first_hold: int, transfers: Counter[NodeId]) -> list[NodeId]:
         """Return the members whose `ticks` have reached their hold time."""
         timeout_ticks = self._config.election_timeout_ticks
-        return [one for one in ticks if ticks[one] >= _hold(first_hold, transfers[one]) * timeout_ticks]
+        return [
+            member
+            for member in ticks
+            if ticks[member] >= _hold(first_hold, transfers[member]) * timeout_ticks
+        ]
 
 
 def _hold(first_hold: int, transfers: int) -> int:

@@ -1,9 +1,9 @@
 """Avoids split votes: a member that grants a pre-vote postpones its own campaign (ADR 0013).
 
-Random timeouts separate candidates only if they differ by more than a message takes. Among distant members
-the pre-votes cross instead, each member grants the other's, and both then vote for themselves.
+Random timeouts separate candidates only if they differ by more than the message latency. Among distant
+members the pre-votes cross instead, each member grants the other's, and both then vote for themselves.
 
-Of two pre-candidates only the lower-ranked one withdraws. It learns of its rival in time, since the rival's
+Of two pre-candidates only the lower-ranked withdraws. It learns of its rival in time, since the rival's
 request travels ahead of the rival's grant.
 
 No request is answered differently, so safety does not depend on this. Nor does liveness: the rival may be

@@ -20,7 +20,7 @@ class PeerStatus:
     next_index: LogIndex
     is_active: bool
     is_recovering: bool = False
-    """Whether it lost durable data: then it has no vote, and its acknowledgements do not count."""
+    """Whether the member lost durable data, so that it has no vote and its acknowledgements do not count."""
     applied_index: LogIndex = 0
     """As last reported; 0 if it was not asked."""
     is_heard: bool = False
@@ -47,6 +47,6 @@ class Status:
     peers: Sequence[PeerStatus]
     """Empty unless this member leads."""
     transfer_target: NodeId
-    """Who is to take over leadership; NO_NODE if no transfer is under way."""
+    """The target of the current leadership transfer, or NO_NODE."""
     is_recovering: bool = False
     """Whether this member lost durable data, and has not recovered all of it."""

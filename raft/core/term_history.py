@@ -2,12 +2,12 @@
 
 A leader begins its term with an entry that contains the id of its run. All entries of that term form one
 sequence, written by one process. So two logs are equal up to an index if the last term that began before it
-is the same in both. This stays true when a majority has forgotten a term and uses its number again, since
-another run has another id. (A machine that was restored with its memory goes on under the same id. Nothing in
-the log shows that.)
+is the same in both. This stays true when a majority has forgotten a term and reuses its number, since each
+run has a different id. (A machine that was restored with its memory goes on under the same id. Nothing in the
+log shows that.)
 
-This is not kept up to date with the log, which knows its own terms. Only the terms that compaction is about
-to drop are noted (raft/storage/past_terms.py).
+The history is not updated on each append, since the log has its own terms. Terms are recorded only when
+compaction is about to drop them (raft/storage/past_terms.py).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from raft.core.types import LogIndex, LogReader, Term, entry_checksum
 
 TERMS_MAX: Final = 2048
-"""Terms remembered. They travel in the header of a snapshot."""
+"""The number of terms kept. They are sent in the snapshot header."""
 
 
 class TermStart(NamedTuple):
@@ -41,15 +41,15 @@ class TermHistory(NamedTuple):
         """Return the history up to `index`. Terms that are not known here are read from `log`, as far as it
         reaches back."""
         starts = [start for start in self.starts if start.index <= index]
-        at = self.last_index + 1
-        if at <= index and at < log.first_index:
-            at = log.first_index
+        cursor = self.last_index + 1
+        if cursor <= index and cursor < log.first_index:
+            cursor = log.first_index
             starts = []  # there may have been other terms in between
-        while at <= index:
-            if log.term(at) != log.term(at - 1):
-                entry = log.entries(at, at + 1, 1)[0]
-                starts.append(TermStart(at, entry.term, entry_checksum(entry)))
-            at += bisect_right(range(at, index + 1), log.term(at), key=log.term)
+        while cursor <= index:
+            if log.term(cursor) != log.term(cursor - 1):
+                entry = log.entries(cursor, cursor + 1, 1)[0]
+                starts.append(TermStart(cursor, entry.term, entry_checksum(entry)))
+            cursor += bisect_right(range(cursor, index + 1), log.term(cursor), key=log.term)
         return TermHistory(index, tuple(starts[-TERMS_MAX:]))
 
     def first_difference(self, other: TermHistory) -> LogIndex:
@@ -65,4 +65,3 @@ class TermHistory(NamedTuple):
 
 
 NO_TERMS: Final = TermHistory()
-"""Nothing is known."""

@@ -1,7 +1,7 @@
-"""Small values that all layers of the library share.
+"""Value types shared by all layers of the library.
 
-They check themselves, and a configuration knows its quorums. Values that are made for each log entry are
-named tuples, since a frozen dataclass takes five times as long to make. The others are frozen dataclasses.
+Types that are created for each log entry are named tuples, since a frozen dataclass takes five times as long
+to create. The others are frozen dataclasses.
 
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (extended
 version)", Figure 2; Ongaro's dissertation, chapters 3 to 6.
@@ -39,12 +39,12 @@ class EntryKind(IntEnum):
     COMMAND = 0
     """A command of the user's state machine."""
     NOOP = 1
-    """An empty entry, by which a new leader commits the entries of earlier terms (paper 5.4.2, 8). The first
-    one of a term contains the id of the leader's run."""
+    """An empty entry, with which a new leader commits the entries of earlier terms (paper 5.4.2, 8). The
+    first one of a term contains the id of the leader's run."""
     MEMBERSHIP = 2
     """A change of the configuration (dissertation chapter 4)."""
     CONTROL = 3
-    """Reserved for settings of the library itself. No ack policy holds it up."""
+    """Reserved for the library's own settings. Ack policies never delay it."""
 
 
 class Entry(NamedTuple):
@@ -53,22 +53,22 @@ class Entry(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term
     kind: int
-    """An EntryKind, as a plain int: enum members are slow to make."""
+    """An EntryKind, as a plain int, because enum members are slow to create."""
     data: bytes
 
 
 ENTRY_OVERHEAD_BYTES = 32
-"""Added to the size of an entry's data in all limits in bytes: its header on the wire and on disk."""
+"""The per-entry overhead counted by all byte limits, for the header on the wire and on disk."""
 
 
 def entry_bytes(entry: Entry) -> int:
-    """Return the size of `entry` as all limits in bytes count it."""
+    """Return the size of `entry` as counted by byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
 def entries_bytes(entries: Sequence[Entry]) -> int:
-    """Return the sum of `entry_bytes`. This makes no call per entry: each entry is counted about ten times on
-    its way through three members."""
+    """Return the sum of `entry_bytes`, inlined because each entry is counted about ten times on its way
+    through three members."""
     size = ENTRY_OVERHEAD_BYTES * len(entries)
     for entry in entries:
         size += len(entry[3])
@@ -121,15 +121,15 @@ class Membership:
     learners_next: frozenset[NodeId] = frozenset()
     auto_leave: bool = False
     details: tuple[tuple[NodeId, bytes], ...] = ()
-    """By id, what the runtime keeps about members, such as addresses. The core does not look at it."""
+    """The runtime's data about each member, such as addresses, by id. Opaque to the core."""
     removed: tuple[NodeId, ...] = ()
     """Ids of removed members, in the order of their removal. They are never used again (known bug 47)."""
     labels: tuple[tuple[NodeId, Labels], ...] = ()
     """By id, the labels of members that have any. The rules of ack policies refer to them."""
     ack: AckSettings = NO_ACKS
     command_kinds: tuple[int, ...] = ()
-    """Kinds of commands that the log may contain although the application's first release did not know them,
-    in rising order. The application chooses the numbers, and none is ever taken back."""
+    """The allowed command kinds beyond those of the application's first release, in ascending order. The
+    application chooses the numbers, and a kind is never removed."""
 
     def __post_init__(self) -> None:
         if self.learners & (self.voters | self.voters_outgoing):
@@ -169,7 +169,7 @@ class Membership:
         return index
 
     def has_quorum(self, members: Iterable[NodeId]) -> bool:
-        """Whether a quorum is among `members`."""
+        """Whether `members` include a quorum."""
         return self.quorum_index(dict.fromkeys(members, 1)) == 1
 
     def details_of(self, node_id: NodeId) -> bytes:
@@ -179,11 +179,10 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """A requested change of the configuration, made as a whole. Members that it does not name stay as they
-    are.
+    """A requested configuration change, applied atomically. Members that it does not name are unchanged.
 
     A learner among `voters` is promoted, a voter among `learners` is demoted. If `leaves` is set, the change
-    has nothing else: it ends a joint configuration that does not end by itself.
+    must contain nothing else: it ends a joint configuration that has no `auto_leave`.
     """
 
     voters: frozenset[NodeId] = frozenset()
@@ -195,19 +194,18 @@ class MembershipChange:
     labels: tuple[tuple[NodeId, Labels], ...] = ()
     """The new labels of these members, which replace all former ones. They affect no quorum."""
     ack: AckPolicy | None = None
-    """The new ack policy; None keeps the present one. Its state begins as SYNC, or stays if only times
-    change. If this is set, the change has nothing else."""
+    """The new ack policy; None keeps the current one. The state resets to SYNC unless only timings change.
+    Cannot be combined with other changes."""
     ack_before: AckPolicy | None = None
     """With `ack`: the policy from which it was derived. If the policy has changed meanwhile, the change is
-    refused as ACKS_CHANGED. So of two people who change parts of it at the same time, neither undoes the
-    other's change."""
+    refused as ACKS_CHANGED. This prevents lost updates between concurrent edits."""
     command_kinds: tuple[int, ...] = ()
-    """Allow these kinds in the log, too. If this is set, the change has nothing else."""
+    """Additional command kinds to allow in the log. Cannot be combined with other changes."""
     auto_leave: bool = True
     """A joint configuration ends by itself as soon as it is committed."""
     leaves: bool = False
     is_strict: bool = True
-    """Refuse the change if the voters that are heard from would be no majority after it."""
+    """Refuse the change if the recently active voters would not form a majority after it."""
     retires: frozenset[NodeId] = frozenset()
     """Ids of non-members to add to the removed ones."""
 
@@ -255,5 +253,5 @@ class StoredLog(LogReader, Protocol):
 
     def memberships(self) -> Sequence[tuple[LogIndex, Membership]]:
         """Return the configurations that the log knows, oldest first: the one at first_index - 1, if dropped
-        entries or a snapshot contained one, and that of each MEMBERSHIP entry. This is called once, at the
-        start."""
+        entries or a snapshot contained one, and that of each MEMBERSHIP entry. This is called once, at
+        startup."""

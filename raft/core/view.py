@@ -70,7 +70,7 @@ class RaftView(Protocol):
 
 
 class AckProgress(Protocol):
-    """How far each member has got, for the ack policy. acks/tracker.py describes each property."""
+    """Each member's progress, for the ack policy. acks/tracker.py describes each property."""
 
     @property
     def is_needed(self) -> bool: ...

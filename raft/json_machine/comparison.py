@@ -1,8 +1,8 @@
-"""Members that run a JsonMachine exchange votes and digests, and one that differs stops serving (ADR 0041).
+"""Exchanges votes and digests between JsonMachine members. A member that diverges stops serving (ADR 0041).
 
-A StateReport is complete in itself, so any may be lost. Votes go to the leader at once, and the leader's
-vote and decisions go to all. Besides, each member reports to all others in every tick in which its report
-changes, and once per election timeout. A member judges only its own state:
+Each StateReport is self-contained, so reports may be lost. Members send their votes to the leader
+immediately, and the leader broadcasts its vote and decisions. Each member also broadcasts its report on every
+tick in which the report changes, and once per election timeout. A member judges only its own state:
 
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not, and is overruled--> diverged
@@ -12,8 +12,8 @@ changes, and once per election timeout. A member judges only its own state:
 
     rebuilding --a voter's snapshot--> serving                          A new member starts as rebuilding.
 
-A voter is *sound* if it has a state that is not suspect. Calls at a suspect member wait. A difference in
-digests alone needs a restart, since it would come back, and reads would show it until the next comparison.
+A voter is *sound* if it has a state that is not suspect. A suspect member blocks calls. A mismatch in digests
+alone requires a restart: it would recur after a rebuild, and be visible to reads until the next comparison.
 
 Only a majority of sound voters overrules a state, and copies do not count (digest_history.py). Without one,
 each member keeps its state, and `problem` asks the operator to choose. A disputed state is not sent to other
@@ -51,20 +51,20 @@ from raft.runtime.worker import run_in
 logger = logging.getLogger(__name__)
 
 REPORT_LIFETIME_PERIODS: Final = 3
-"""For how many periods a peer's report stays valid. A period is an election timeout."""
+"""How long a peer's report stays valid. A period is one election timeout."""
 
 HANDOVER_PERIODS: Final = 10
-"""The time between attempts to hand over. One that fails holds up writes for a period."""
+"""The interval between leadership transfer attempts. A failed attempt blocks writes for one period."""
 
 CHANGE_PERIODS_MAX: Final = 10
-"""How long after a change of the voters the former ones may still be needed for a decision."""
+"""How long the former voters may still be needed for a decision after a membership change."""
 
 SUSPECT_PERIODS_MAX: Final = 60
 """A state that could not be compared for this long counts as diverged."""
 
 BACKOFF_PERIODS_MAX: Final = 300
-"""The wait before a rebuild doubles each time, up to this, since a snapshot costs its sender time. It
-starts over once a rebuilt state has lasted this long."""
+"""The cap on the exponential backoff between rebuilds, since snapshots are expensive for the sender. The
+backoff resets once a rebuilt state has lasted this long."""
 
 CHOOSE_A_SIDE: Final = (
     "What to do: start the voters that are down. If that does not settle it, decide which state is right. "
@@ -133,10 +133,10 @@ class Comparison(StateCheck):
         self._divergence: str | None = None
         """Why the state has diverged, if it has in this process."""
         self._rebuild_ticks: int | None = None if self._is_new else 0
-        """The tick from which a lost state may be requested; None if not yet."""
+        """The earliest tick at which to request a replacement for a lost state; None if not yet allowed."""
         self._backoff_periods = 0
         self.confirmed_index: LogIndex = 0
-        """Up to this index, the outcomes in the state are decided. Callers learn of nothing later."""
+        """The state's outcomes are decided up to this index. Later results are withheld from callers."""
         self.mismatched: set[NodeId] = set()
         if not replica.has_complete_vote:
             replica.unrecorded_index = parts.log.last_index
@@ -170,7 +170,7 @@ class Comparison(StateCheck):
         is_periodic = self._ticks % self._period_ticks == 0
         if is_periodic:
             self._forget_absent()
-            self._results.forget_ended()
+            self._results.drop_abandoned()
             self._poll_trust_marker()
             for node_id, index in self._contradictions().items():
                 self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
@@ -229,7 +229,7 @@ class Comparison(StateCheck):
             self._wake()
 
     def on_restored(self, index: LogIndex) -> None:
-        """Serve again, now that a snapshot has replaced the state."""
+        """Resume serving after a snapshot has replaced the state."""
         self._divergence, self._rebuild_ticks, self._has_input = None, 0, True
         self._saved_history, self._restored_ticks = self._replica.history, self._ticks
         self._digests.reset()
@@ -254,7 +254,7 @@ class Comparison(StateCheck):
         return self._replica.is_switched or self._switch.propose(self._ticks)
 
     def _admit_proposals(self) -> None:
-        """Let proposals wait until this member has a state, and knows which versions it may propose."""
+        """Pause proposals until this member has a state and knows which versions it may propose."""
         self._version_max: int | None = None if self._snapshots.is_lost else self._find_version_max()
         if self._proposals.is_paused and self._version_max is not None:
             self._proposals.refuse_newer(self._version_max, too_new)
@@ -305,7 +305,7 @@ class Comparison(StateCheck):
 
     @property
     def _is_past_startup(self) -> bool:
-        """Whether the members that run have had time to report since this one started."""
+        """Whether the running peers have had time to report since this member started."""
         return self._ticks > self._period_ticks
 
     @property
@@ -379,20 +379,22 @@ class Comparison(StateCheck):
         return copy_unanimous(own, applying or [vote.outcomes for vote in votes.values()])
 
     def _others_votes(self) -> tuple[dict[NodeId, Vote], set[NodeId]]:
-        """Return the votes of the other voters, and those that count as agreeing because they cast none."""
+        """Return the other voters' votes, and the ids of voters that cast none and so count as agreeing."""
         voters = self._voters()
         votes = {node_id: peer.vote for node_id, peer in voters.items() if peer.votes}
         return votes, voters.keys() - votes.keys()
 
     def _contradictions(self) -> dict[NodeId, LogIndex]:
         """Return the voters whose vote contradicts this member's, each with the first such command."""
-        own = self._replica.vote.outcomes
-        matches = {node_id: own.compare(peer.vote.outcomes) for node_id, peer in self._voters().items()}
+        own_outcomes = self._replica.vote.outcomes
+        matches = {
+            node_id: own_outcomes.compare(peer.vote.outcomes) for node_id, peer in self._voters().items()
+        }
         return {node_id: match.different_index for node_id, match in matches.items() if match.different_index}
 
     @property
     def _deadlock(self) -> str | None:
-        """A description of a contradiction between votes that no decision settles, if there is one."""
+        """A description of a conflict between votes that no decision resolves, or None."""
         for node_id, index in self._contradictions().items():
             if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
                 return (
@@ -402,17 +404,17 @@ class Comparison(StateCheck):
         return None
 
     def _break_deadlock(self) -> None:
-        """Reconcile the votes of a majority with equal states, once the other voters have had their time."""
+        """Reconcile the votes of a majority with equal states, after a grace period for the other voters."""
         self._deadlock_ticks = self._deadlock_ticks + 1 if self._deadlock else 0
         if self._deadlock_ticks < self._period_ticks:
             return
         if self._deadlock_ticks == self._period_ticks:
             self._digests.is_urgent = True
-        replica, (index, own), voters = self._replica, self._digests.last, self._voters()
+        replica, (index, own_digest), voters = self._replica, self._digests.last, self._voters()
         equal = [
             node_id
             for node_id, digest in self._others_digests().items()
-            if digest == own and node_id in voters and not voters[node_id].report.suspect_index
+            if digest == own_digest and node_id in voters and not voters[node_id].report.suspect_index
         ]
         is_majority = self._core.membership.committed.has_quorum([self._core.node_id, *equal])
         if replica.suspect_index or not is_majority:
@@ -428,7 +430,7 @@ class Comparison(StateCheck):
         if self._is_saving or (vote.outcomes == self._saved and not syncs):
             return
 
-        def saved(_: object, error: BaseException | None) -> None:
+        def on_saved(_: object, error: BaseException | None) -> None:
             if error is not None:
                 self._failed(error)
                 return
@@ -438,7 +440,9 @@ class Comparison(StateCheck):
         self._is_saving, self._is_sync_due = True, False
         if syncs:
             self._synced = vote.outcomes
-        self._parts.snapshot_worker.submit(partial(self._replica.files.write_vote, vote, syncs=syncs), saved)
+        self._parts.snapshot_worker.submit(
+            partial(self._replica.files.write_vote, vote, syncs=syncs), on_saved
+        )
 
     # Digests
 
@@ -455,7 +459,7 @@ class Comparison(StateCheck):
             self._digests.request(index)
 
     def _others_digests(self) -> dict[NodeId, str]:
-        """Return the digests that other members have at the index of this member's latest one."""
+        """Return the peers' digests at the index of this member's latest digest."""
         index, _ = self._digests.last
         return {
             node_id: peer.report.digest
@@ -464,27 +468,29 @@ class Comparison(StateCheck):
         }
 
     def _compare_digests(self) -> None:
-        replica, (index, own) = self._replica, self._digests.last
+        replica, (index, own_digest) = self._replica, self._digests.last
         digests = self._others_digests() if index <= replica.vote.decided_index else {}
         self._compared = (index, set(digests))
-        self._update_history(own, digests if own else {})
+        self._update_history(own_digest, digests if own_digest else {})
         for node_id, digest in digests.items():
-            if digest == own:
+            if digest == own_digest:
                 self.mismatched.discard(node_id)
             else:
                 self._record_mismatch(node_id, f"the digests at index {index} do not match")
         sound = self._sound_voters()
-        answers = {i: digests[i] for i in digests.keys() & sound if sound[i].report.applied_index >= index}
+        sound_digests = {
+            i: digests[i] for i in digests.keys() & sound if sound[i].report.applied_index >= index
+        }
         if 0 < replica.suspect_index <= index:
-            if own in answers.values():
+            if own_digest in sound_digests.values():
                 self._adopt_outcomes(index)
-            elif self._is_overruled_by(answers) and (
-                answers.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks
+            elif self._is_overruled_by(sound_digests) and (
+                sound_digests.keys() == sound.keys() or self._suspect_ticks > self._lifetime_ticks
             ):
                 self._diverge(self._suspicion, needs_restart=False)
-        elif own:
-            for digest in set(answers.values()) - {own}:
-                if self._is_overruled_by(i for i in answers if answers[i] == digest):
+        elif own_digest:
+            for digest in set(sound_digests.values()) - {own_digest}:
+                if self._is_overruled_by(i for i in sound_digests if sound_digests[i] == digest):
                     self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)
 
     def _adopt_outcomes(self, index: LogIndex) -> None:
@@ -512,17 +518,17 @@ class Comparison(StateCheck):
         if history == self._saved_history or (self._saved_history is None and not retries):
             return
 
-        def saved(_: object, error: BaseException | None) -> None:
+        def on_saved(_: object, error: BaseException | None) -> None:
             if error is not None:
                 logger.warning("%s; retrying", error)
                 self._saved_history = None
 
         self._saved_history = history
-        self._parts.snapshot_worker.submit(partial(self._replica.files.write_history, history), saved)
+        self._parts.snapshot_worker.submit(partial(self._replica.files.write_history, history), on_saved)
 
     def _admit_reads(self) -> None:
-        """Serve no read while a voter has another state, and no majority has shared this one. At first they
-        only wait, since the digests that settle it may be about to arrive."""
+        """Block reads while a voter has a different state and no majority has shared ours. Reads wait before
+        they are rejected, since the digests that resolve the dispute may be in flight."""
         is_readable = self._replica.history.disputers <= self._outnumbered or self._has_trusted_state
         is_refused = not is_readable and self._dispute_ticks > self._lifetime_ticks
         self._reads.refusal = partial(StateDisputed, self._dispute) if is_refused else None
@@ -536,15 +542,15 @@ class Comparison(StateCheck):
         )
 
     def _poll_trust_marker(self) -> None:
-        def found(is_trusted: object, _: BaseException | None) -> None:
+        def on_checked(is_trusted: object, _: BaseException | None) -> None:
             self._is_trusted = bool(is_trusted)
 
         if self._replica.history.disputers or self._is_trusted:
-            self._parts.snapshot_worker.submit(self._replica.files.is_trusted, found)
+            self._parts.snapshot_worker.submit(self._replica.files.is_trusted, on_checked)
 
     @property
     def _dispute(self) -> str | None:
-        """A description of a difference in digests that no majority settles, if there is one."""
+        """A description of a digest mismatch that no majority resolves, or None."""
         if not self._replica.history.disputers:
             return None
         members = ", ".join(f"{node_id:x}" for node_id in sorted(self._replica.history.disputers))
@@ -614,11 +620,11 @@ class Comparison(StateCheck):
     def _find_refusal(self) -> Callable[[], Stopping] | None:
         replica = self._replica
         if self._needed_version:
-            own = f"version {replica.version}" if replica.version else "no version"
-            text = (
+            own_version = f"version {replica.version}" if replica.version else "no version"
+            message = (
                 f"the next command needs version {self._needed_version} of the program, and this member has"
             )
-            return partial(UpgradeRequired, f"{text} {own}. What to do: upgrade it")
+            return partial(UpgradeRequired, f"{message} {own_version}. What to do: upgrade it")
         if self._divergence:
             return partial(StateDiverged, self._divergence)
         if not replica.suspect_index or not self._is_past_startup or self._snapshots.is_lost:
@@ -635,8 +641,8 @@ class Comparison(StateCheck):
         return partial(StateDiverged, f"this member's state has diverged: {self._suspicion}, and {reason}")
 
     def _hand_over(self) -> None:
-        """Transfer leadership to a sound voter. Followers that are behind the log get a snapshot only from
-        the leader."""
+        """Transfer leadership to a sound voter, since only the leader can send a snapshot to a follower that
+        needs compacted entries."""
         successors = [
             (self._core.connectivity(node_id), peer.report.applied_index, node_id)
             for node_id, peer in self._sound_voters().items()
@@ -654,7 +660,7 @@ class Comparison(StateCheck):
     # Rebuilding
 
     async def _reason_not_to_send(self, receiver: NodeId) -> str | None:
-        """Return why this state must not be sent. It is first compared with the other voters that run."""
+        """Compare the state with the other running voters, then return why it must not be sent, or None."""
         index, end_ticks = self._replica.applied_index, self._ticks + self._lifetime_ticks
         if receiver in self._parts.transport.connected():
             self._digests.is_urgent |= not self._is_compared(index, receiver)
@@ -672,7 +678,7 @@ class Comparison(StateCheck):
         return not others or (compared_index >= index and others <= compared)
 
     def _donors(self) -> list[NodeId]:
-        """Return the members that may be asked for their state now."""
+        """Return the members from which a snapshot may be requested now."""
         if self._rebuild_ticks is None or self._ticks < self._rebuild_ticks:
             return []
         voting = {node_id for node_id, peer in self._peers.items() if peer.votes}
@@ -685,8 +691,8 @@ class Comparison(StateCheck):
         return rebuild is not None and not rebuild.applied_index
 
     def _fetch_first_state(self) -> None:
-        """Ask for a snapshot once the log has caught up. An earlier one would replace the log, whose old
-        commands `Node.committed` could then not yield."""
+        """Request a snapshot once the log has caught up. An earlier snapshot would replace the log, and
+        `Node.committed` could then not yield the old commands."""
         core, members = self._core, self._parts.members
         if not core.leader or core.node_id not in members.committed or self._snapshots.installer.is_busy:
             return

@@ -1,11 +1,11 @@
 """Keeps reads from changing a state that contains defaultdicts.
 
-Looking up a missing key adds it to a defaultdict, but only at the member that served the read. So before a
-reader gets the state, the size of each defaultdict in it is noted. Keys beyond that size are left out of
+Looking up a missing key inserts it into a defaultdict, but only on the member that served the read. So the
+size of each defaultdict is recorded before a reader gets the state. Keys beyond that size are excluded from
 images and digests, and are removed before the next command.
 
 The state consists of ordinary objects, so defaultdicts must be searched for. The whole state is searched when
-it is loaded, saved or hashed. Before a read, the search is limited, and prefers what was added last.
+it is loaded, saved or hashed. Before a read, the search is limited, and prefers the newest values.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from threading import Lock
 from typing import Any, Final
 
 SEARCHED_VALUES_MAX: Final = 1024
-"""The limit of the search before a read. It takes up to about 0.2 ms."""
+"""The most values to search before a read, which takes up to about 0.2 ms."""
 NEWEST_VALUES: Final = 32
-"""How much of a container is searched if the whole of it exceeds that limit."""
+"""How many values to search in a container that exceeds that limit."""
 RESTORED_PER_READ_MAX: Final = 1024
 """With more defaultdicts than this, added keys stay until the next command, so that reads remain fast."""
 
@@ -51,7 +51,7 @@ class Defaultdicts:
 
     @contextmanager
     def applying(self) -> Iterator[None]:
-        """Within this block, changes of the state are real."""
+        """Keep the changes that are made to the state within this block."""
         with self._lock:
             self._remove_added_keys()
             self._sizes, self._is_read, self._is_applying = {}, False, True

@@ -1,12 +1,12 @@
-"""The digest of a state, computed in steps of a few milliseconds, so that the event loop can run between
-them. Members compare it during upgrades too, so the formula must not change:
+"""Computes the digest of a state in steps of a few milliseconds, so that the event loop is not blocked.
+Members also compare digests during upgrades, so the formula must not change:
 
 * A state that JSON can represent is hashed as its JSON.
 * In any other state, each container is replaced by `[type, hash of its members]`, and a reference to a
   container around it by `["ancestor", levels]`. Other values are tagged as in encoding.py.
 
-Which containers are shared does not count, since correct members differ in that: a constant of the program is
-a copy after a restart.
+Aliasing between containers is ignored, since it can differ between correct members: a container that was a
+constant of the program becomes a copy after a restart.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def _json_members(container: Any, ancestors: set[int]) -> Iterator[bytes]:
 
 
 def _is_small(container: Any) -> bool:
-    """Whether one step can write a list or a dict. Raises _NotJson for a type that JSON lacks."""
+    """Whether a list or dict can be serialized in one step. Raises _NotJson for a non-JSON type."""
     level, size = [container], 0
     while level:
         size += sum(map(len, level))
@@ -164,6 +164,6 @@ def _sorted(members: set[Any] | frozenset[Any]) -> Steps[Iterator[Any]]:
 
 
 def _popped(values: list[Any]) -> Iterator[Any]:
-    """Empty a list from its end. Releasing all runs of a large set at once would take too long for a step."""
+    """Pop and yield each value. Freeing all sorted runs of a large set at once would overrun a step."""
     while values:
         yield values.pop()

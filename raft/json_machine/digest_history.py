@@ -1,15 +1,16 @@
 """The history of a member's digest comparisons, which keeps a copied state from counting as independent
 evidence.
 
-A state that came by a snapshot has its sender's faults. So it is no evidence against another member until the
-two have had equal digests: only a later difference is the work of its own program. Once it has matched every
-voter, it counts against any member, like the state of an initial member.
+A state received in a snapshot inherits the sender's errors. It is therefore not evidence against another
+member until their digests have matched once: only a later mismatch is caused by its own program. After it has
+matched every voter, it counts against any member, like the state of an initial member.
 
-A voter with another digest *disputes* this state. That lasts, also while it is down, until their digests
-match, a majority that counts against it shares this state, or it has given up its state or its vote.
+A voter with a different digest *disputes* this state. The dispute lasts, even while that voter is down, until
+the digests match, a majority that counts against the voter shares this state, or the voter loses its state or
+its vote.
 
-A snapshot resets the history before it replaces the state. A member without a history counts as a copy.
-If its history is damaged, every other voter also counts as disputing it.
+A snapshot resets the history before it replaces the state. A member without a history counts as a copy. If
+its history is corrupt, every other voter also counts as disputing it.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ class DigestHistory(NamedTuple):
         `different`."""
         others = (membership.voters | membership.voters_outgoing) - {own_id}
         matched = self.matched.union(equal) & membership.members
-        own = DigestHistory(True, matched) if self.is_copy and others - matched else DigestHistory(False)
-        supporters = {**equal, own_id: own}
+        updated = DigestHistory(True, matched) if self.is_copy and others - matched else DigestHistory(False)
+        supporters = {**equal, own_id: updated}
         disputers = self.disputers.union(different).difference(equal) & others
-        return own._replace(
+        return updated._replace(
             disputers=frozenset(i for i in disputers if not overrules(supporters, i, membership))
         )
 
 
 def overrules(supporters: Mapping[NodeId, DigestHistory], node_id: NodeId, membership: Membership) -> bool:
-    """Whether those members of `supporters` that count against this member are a majority of the voters."""
+    """Whether the `supporters` that count against `node_id` form a majority of the voters."""
     return membership.has_quorum(i for i, history in supporters.items() if history.counts_against(node_id))

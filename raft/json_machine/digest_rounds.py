@@ -1,8 +1,8 @@
 """Schedules the rounds in which all members hash their states.
 
-The leader names an index that nobody has passed yet. Each member applies the log up to there, hashes its
-state in steps between turns of the event loop, and then goes on. A state that no command has touched since
-keeps its digest.
+The leader picks an index that no member has passed yet. Each member applies the log up to that index, hashes
+its state in steps between event loop turns, and then resumes. The previous digest is reused if no command has
+been applied since.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ INTERVAL_PERIODS_MIN: Final = 3
 INTERVAL_PER_DURATION: Final = 100
 """The interval between rounds as a multiple of their duration, since commands wait during a round."""
 URGENT_INTERVAL_PER_DURATION: Final = 10
-"""The same multiple while a member's calls wait for a comparison."""
+"""The same multiple, used while a member's calls are blocked on a comparison."""
 
 TURN_S_MAX: Final = 0.005
-"""After hashing for this long, the event loop runs."""
+"""How long to hash before yielding to the event loop."""
 
 
 class DigestRounds:
@@ -45,8 +45,8 @@ class DigestRounds:
         """Set this at the leader to begin the next round as soon as possible."""
 
     def is_due(self, suspect_index: LogIndex) -> bool:
-        """At the leader: whether to begin a round. `suspect_index` is the highest index that a member needs
-        to have compared before it can serve."""
+        """Whether the leader should begin a round. `suspect_index` is the highest index at which some member
+        needs a comparison before it can serve."""
         if self._steps is not None:
             return False
         factor = URGENT_INTERVAL_PER_DURATION if suspect_index or self.is_urgent else INTERVAL_PER_DURATION
@@ -54,13 +54,13 @@ class DigestRounds:
         return self._clock() - self._last_round_s >= max(factor * self._duration_s, periods * self._period_s)
 
     def request(self, index: LogIndex) -> None:
-        """Set `last` when the state is at `index`, unless it is past that."""
+        """Schedule a digest at `index`, unless the state is already past it. The result goes to `last`."""
         self._last_round_s, self.is_urgent = self._clock(), False
         if self._steps is None and index >= self._replica.applied_index:
             self._applier.stop_index = self._requested_index = index
 
     def reset(self) -> None:
-        """Forget the state that was hashed, which is no longer this member's."""
+        """Discard the digest after the state has been replaced."""
         self._requested_index = 0
         self._end("")
 

@@ -1,4 +1,4 @@
-"""Encodes the state of a JsonMachine, so that a restart finds the same types and the same shared references.
+"""Encodes the state of a JsonMachine, preserving its types and shared references across restarts.
 
 A state that survives a round trip through JSON is stored as plain JSON, which is fast. Any other state
 is *tagged*: each value except JSON's scalars becomes `[type, *contents]`.
@@ -23,7 +23,7 @@ from raft.json_machine.defaultdicts import Defaultdicts
 from raft.runtime.applier import StateMachineError
 
 TAGGED_DEPTH_MAX: Final = 200
-"""Well below Python's recursion limit, so that every member can decode what one has encoded."""
+"""Well below Python's recursion limit, so that every member can decode any other member's state."""
 
 SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, type(None)})
 _STRINGS: Final = frozenset({str})
@@ -64,7 +64,7 @@ class Encoded(NamedTuple):
 
 
 def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Encoded:
-    """Encode a state, with its `defaultdicts` if it may have been read. Raises UnsupportedState."""
+    """Encode a state. Pass its `defaultdicts` if it may have been read. Raises UnsupportedState."""
     if _is_plain(state):
         try:
             return Encoded(dump(state), is_tagged=False)
@@ -144,7 +144,7 @@ def members_of(container: Any, defaultdicts: Defaultdicts | None) -> Iterator[An
 
 
 def set_order(member: object) -> str:
-    """The key by which the members of a set are sorted. Raises UnsupportedState."""
+    """The sort key for set members. Raises UnsupportedState."""
     return ascii(member if type(member) is str else _tag(member, {}, 0, None))
 
 

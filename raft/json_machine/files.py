@@ -5,7 +5,7 @@
     rebuild.json      exists while the state must be replaced by another member's, and says why
     discarded         a marker that is written with rebuild.json if the state has diverged
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
-    trusted           created by an operator: the state is read and sent although it is disputed
+    trusted           created by an operator: the state is served and sent despite a dispute
     diverged-*.json   backups of states that had diverged, taken before they were replaced
     replaced-*.json   backups of states that were too far behind to be compared
 
@@ -17,7 +17,7 @@ To keep a diverged state, an operator deletes rebuild.json and failures.json. Th
 that this was deliberate, and not an accidental loss of failures.json. It is written after rebuild.json and
 removed before it, so a crash never leaves the marker without rebuild.json.
 
-`trusted` applies to one state and one program, so it is removed by a snapshot and at every start.
+`trusted` applies to one state and one program, so it is removed when a snapshot is installed and at startup.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ DIVERGED_KEPT_MAX: Final = 10
 PLAIN_FORMAT: Final = 1
 TAGGED_FORMAT: Final = 2
 SWITCHED_FORMAT: Final = 3
-"""The format of any image taken after the SWITCH entry. A program that predates the entry refuses it."""
+"""The format of images taken after the SWITCH entry. Releases that predate the entry reject it."""
 
 
 class Image(NamedTuple):
@@ -66,9 +66,9 @@ class Image(NamedTuple):
     outcomes: Outcomes
     state: Encoded
     version: int = 0
-    """The highest version of a command that was applied."""
+    """The highest command version applied so far."""
     is_switched: bool = False
-    """Whether the entry SWITCH was applied (switch.py)."""
+    """Whether the SWITCH entry has been applied (switch.py)."""
 
     @property
     def applied_index(self) -> LogIndex:
@@ -131,7 +131,7 @@ class Files:
         self.image_path = f"{path}/{IMAGE_NAME}"
         self.trusted_path = f"{path}/{TRUSTED_NAME}"
         self.image_error: str | None = None
-        """Set by `read_image` if the image is missing or damaged, and cleared when a new one is saved."""
+        """Set by `read_image` if the image is missing or corrupt, and cleared when a new one is saved."""
         self._disk = OsDisk()
         self._votes = VoteFiles(path)
 
@@ -139,7 +139,7 @@ class Files:
         self._votes.close()
 
     def read_image(self) -> Image | None:
-        """Return the saved image, or None if it is missing or damaged. Raises FormatTooNew, OSError."""
+        """Return the saved image, or None if it is missing or corrupt. Raises FormatTooNew, OSError."""
         try:
             with open(self.image_path, "rb") as file:
                 return Image.unpack(file.read(), self.image_path)
@@ -219,7 +219,7 @@ class Files:
         self._remove(REBUILD_NAME)
 
     def read_history(self) -> DigestHistory | None:
-        """Return the saved digest history, or None if its file is damaged. Raises FormatTooNew, OSError."""
+        """Return the saved digest history, or None if its file is corrupt. Raises FormatTooNew, OSError."""
         try:
             content = read_json(self._disk, self.path, DIGESTS_NAME)
         except FileNotFoundError:
@@ -232,7 +232,6 @@ class Files:
         return DigestHistory(content["is_copy"], matched, disputers)
 
     def write_history(self, history: DigestHistory) -> None:
-        """Save the digest history. Raises StorageError."""
         members = {"matched": sorted(history.matched), "disputers": sorted(history.disputers)}
         self._write(DIGESTS_NAME, {"is_copy": history.is_copy, **members})
 
@@ -282,7 +281,7 @@ class ImageSource:
 
 class ImageSink:
     """An incoming snapshot. It is small, so it is buffered in memory until it is complete. `check` raises if
-    this member cannot use the image. `back_up` runs before the old one is replaced."""
+    this member cannot use the image. `back_up` runs before the old image is replaced."""
 
     image: Image
 

@@ -25,15 +25,16 @@ class JsonMachine(CheckedMachine, Generic[S]):
     persistence and snapshots itself.
 
     `apply` must be deterministic: it may depend only on its two arguments. It changes the state in place, and
-    its return value is the result of `propose`. To refuse a command, it raises raft.Refused. That, like any
-    other exception that it raises or returns, reaches the caller of `propose`, and the state is rolled back.
-    A rollback takes as long as reading the whole state, and may call `apply` again for earlier commands.
+    its return value is the result of `propose`. To refuse a command, it raises raft.Refused. Any exception
+    that it raises or returns, including Refused, reaches the caller of `propose`, and the state is rolled
+    back. A rollback takes as long as reading the whole state, and may call `apply` again for earlier
+    commands.
 
     If members run different programs, a command takes effect only if it succeeds at a majority of the voters,
     and `propose` waits until that is decided. A member whose state then differs stops serving
-    (raft.StateDiverged) until it has fetched a voter's state. If no majority has independently reached
-    another state, it keeps its own, and `NodeStatus.state_problem` asks the operator to choose. Meanwhile
-    it serves reads only if a majority shares that state.
+    (raft.StateDiverged) until it has fetched a voter's state. If no majority has independently reached a
+    different state, the member keeps its state, and `NodeStatus.state_problem` asks the operator to choose.
+    Meanwhile it serves reads only if a majority shares that state.
 
     `state` is the initial state of a new cluster, a dict or a list. A member that joins gets the cluster's
     state instead. Besides JSON's types, keys and values may be tuple, set, frozenset, bytes, deque, Counter,
@@ -42,12 +43,13 @@ class JsonMachine(CheckedMachine, Generic[S]):
     `NodeStatus.state_problem` says so.
 
     `version`, from 1 to 65535, is the version of `apply`. Commands carry their proposer's version. A member
-    with a lower one, or none, stops serving at such a command until it is upgraded (raft.UpgradeRequired).
-    A learner refuses to propose a command that no majority of the voters can apply (raft.ProposalDropped).
+    with a lower version, or none, stops serving at such a command until it is upgraded
+    (raft.UpgradeRequired). A learner refuses to propose a command that no majority of the voters can apply
+    (raft.ProposalDropped).
 
     `command_version(command)` returns the version that introduced a command, or 0 if the program had it
-    before it had a version. The command then carries that one, so members with a lower version keep serving
-    until a new command is used. And a member refuses a command that was proposed by one too old for it.
+    before it had a version. The command then carries that version, so members with a lower version keep
+    serving until a new command is used. A command is refused if its proposer's version is too old for it.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class JsonMachine(CheckedMachine, Generic[S]):
 
     @property
     def is_lost(self) -> bool:
-        """Whether `state` is invalid until another member's replaces it."""
+        """Whether `state` is invalid and must be replaced by another member's state."""
         return self._replica.rebuild is not None
 
     def digest(self) -> str:

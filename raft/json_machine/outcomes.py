@@ -1,7 +1,7 @@
 """The outcomes of commands. A command has failed if `apply` raised an exception or returned one.
 
-Only failures are recorded. The record belongs to the state, and travels with it in images and snapshots. If
-two records differ, only the first difference counts, since later ones may be its consequences.
+Only failures are recorded. The record is part of the state, and is included in images and snapshots. If two
+records differ, only the first difference counts, since it may have caused the later ones.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ FAILURES_KEPT_MAX: Final = 4096
 """Older failures are only counted. This bounds a report to other members to some tens of kilobytes."""
 
 FAILURES_DROPPED_AT_ONCE: Final = 128
-"""The list is cut only once it exceeds its limit by this many, since its file must then be rewritten."""
+"""Failures are trimmed in chunks of this size, because each trim rewrites the file."""
 
 
 class Match(NamedTuple):
@@ -28,7 +28,7 @@ class Match(NamedTuple):
     same_index: LogIndex
     """The outcomes are the same up to this index."""
     different_index: LogIndex = 0
-    """The first command with different outcomes, or 0. If that is no longer listed, a later index."""
+    """The first index whose outcomes differ, or 0. If that command is no longer listed, a later index."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Outcomes:
             object.__setattr__(self, "failures", array("Q", self.failures))
 
     def covers(self, index: LogIndex) -> bool:
-        """Whether the record says what became of the command at `index`."""
+        """Whether the record includes the outcome of the command at `index`."""
         return self.listed_after < index <= self.last_index
 
     def has_failed(self, index: LogIndex) -> bool:
@@ -93,7 +93,7 @@ class Outcomes:
         return Outcomes(index, self.origin, self.listed_after, self.unlisted_count, self._between(0, index))
 
     def after(self, index: LogIndex) -> Outcomes:
-        """Return the record with the failures up to `index` only counted, which makes it shorter."""
+        """Return a shorter record, in which the failures up to `index` are counted but not listed."""
         index = min(index, self.last_index)
         if index <= self.listed_after:
             return self
@@ -101,7 +101,7 @@ class Outcomes:
         return Outcomes(self.last_index, self.origin, index, self.failure_count(index), listed)
 
     def followed_by(self, failures: Sequence[LogIndex], last_index: LogIndex) -> Outcomes:
-        """Return the record with the commands up to `last_index` added, of which `failures` have failed."""
+        """Return the record extended to `last_index`, with the given new `failures`."""
         listed = array("Q", self.failures) + array("Q", failures) if failures else self.failures
         longer = Outcomes(last_index, self.origin, self.listed_after, self.unlisted_count, listed)
         excess = len(listed) - FAILURES_KEPT_MAX
@@ -121,7 +121,7 @@ class Outcomes:
         return self.followed_by(other._between(self.last_index, other.last_index), other.last_index)
 
     def encode(self) -> tuple[int, ...]:
-        """Return all but `last_index` as numbers. Indexes are delta-encoded."""
+        """Encode every field except `last_index` as integers. Indexes are delta-encoded."""
         return (*self._head, *self.gaps())
 
     def gaps(self, start: int = 0) -> list[int]:
@@ -131,7 +131,7 @@ class Outcomes:
 
     @classmethod
     def decode(cls, numbers: Sequence[int], last_index: LogIndex | None = None) -> Outcomes:
-        """Without `last_index`, the record ends with its last failure. Raises ValueError."""
+        """Invert `encode`. `last_index` defaults to the last failure. Raises ValueError."""
         origin, unlisted_count, listed_after, *gaps = numbers
         try:
             indexes = array("Q", accumulate(gaps, initial=listed_after))

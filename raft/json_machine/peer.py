@@ -32,7 +32,7 @@ class Peer(NamedTuple):
 
     @property
     def can_apply(self) -> bool:
-        """Whether its vote on the next command will be its own."""
+        """Whether the peer can vote on the next command by applying it, instead of copying votes."""
         return self.has_state and not (self.report.suspect_index or self.report.is_outdated)
 
     @property
@@ -49,13 +49,13 @@ def vote_in(report: StateReport) -> Vote:
 
 
 class VoterVersions:
-    """The versions that members have last reported. They are remembered while a member is down."""
+    """The last version reported by each member, retained while the member is down."""
 
     def __init__(self) -> None:
         self._versions: dict[NodeId, int] = {}
 
     def record(self, node_id: NodeId, version: int | None) -> None:
-        """None: the member does not report its version, and is taken to apply every command."""
+        """Record a member's version. A member that reports None is assumed to support every command."""
         self._versions[node_id] = VERSION_MAX if version is None else version
 
     def keep_only(self, members: Iterable[NodeId]) -> None:

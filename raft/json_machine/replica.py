@@ -1,14 +1,14 @@
-"""One member's copy of the state of a JsonMachine, and what the runtime needs to know about it.
+"""One member's replica of a JsonMachine's state.
 
-The state is in memory. Its image serves as the file on disk, as the snapshot for other members, and as the
-point to roll back to when a command fails halfway.
+The state is held in memory. Its *image* (a checkpoint) serves as the file on disk, as the snapshot for other
+members, and as the rollback point when a command fails halfway.
 
-A command whose outcome is in this member's vote (votes.py) must have that outcome again, whatever the program
-has become. A failure can be enforced, by a rollback. A success cannot: the state is then *suspect*, and is
-neither saved nor sent until comparison.py has settled that.
+Once a command's outcome is in this member's vote (votes.py), a replay must produce the same outcome, even if
+the program has changed. A failure can be enforced by a rollback, but a success cannot. The state is then
+*suspect*, and is neither saved nor sent until comparison.py resolves the mismatch.
 
 A state that cannot be encoded does not stop the member: all members would stop at once, and again after each
-restart. The last image stays, and the log is kept from there on, until a command removes the value.
+restart. The last image and the log after it are kept until a command removes the unsupported value.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ logger = logging.getLogger(__name__)
 S = TypeVar("S")
 
 COMMAND_OVERHEAD_BYTES: Final = 256
-"""What a command costs besides its bytes: memory, and time to replay it."""
+"""The fixed cost of a command in memory and replay time, expressed in bytes."""
 
 KEPT_BYTES_MAX: Final = 1024 * 1024
 """The limit for commands kept since the last image: at least 4,000 small ones. They are replayed at startup,
-and after a command fails. If the state is larger, they may reach twice its size, so that images remain the
-smaller part of the work."""
+and after a command fails. If the state is larger, the limit is twice the state's size, to amortize the cost
+of images."""
 
 ROLLBACK_BYTES_MAX: Final = 1024 * 1024
-"""How much state the rollbacks of one `apply` may decode, in about 10 ms. Then the event loop gets its turn,
-so that a burst of refusals delays no heartbeat."""
+"""How much state the rollbacks in one `apply` may decode (about 10 ms) before yielding to the event loop, so
+that a burst of refusals does not delay heartbeats."""
 
 ROLLBACKS_PER_FLUSH_MAX: Final = 256
 """A restart repeats the rollbacks since the last flush, however small their commands are."""
@@ -85,14 +85,14 @@ class Replica(Generic[S]):
         self.defaultdicts = Defaultdicts()
         self.history = DigestHistory()
         self.is_history_lost = False
-        """Whether the saved history was damaged at the start."""
+        """Whether the saved history was corrupt at startup."""
         self.vote = Vote()
         self.has_complete_vote = False
-        """False without a failures.json, and with one that has no `last_index`."""
+        """False if failures.json is missing or has no `last_index`."""
         self.unrecorded_index: LogIndex = 0
         """Without a complete vote, the commands up to this index may have been applied without a record."""
         self.follows_log = False
-        """Whether the commands come from a log. Its refusals are rolled back only after SWITCH."""
+        """Whether the commands come from a log. If so, refusals are rolled back only after SWITCH."""
         self.use(self._first_image)
 
     def load(self, path: str) -> None:
@@ -110,26 +110,25 @@ class Replica(Generic[S]):
         self.history, self.is_history_lost = history or DigestHistory(), history is None
         if rebuild is not None:
             files.mark_discarded(rebuild)  # rebuild.json may be there without it
-        # A new member that has an image got it just before a crash.
+        # If a new member has an image, it crashed just after receiving it.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
         if not self.has_complete_vote:
             # An incomplete vote may have the failures of a state that has diverged, or was replaced.
             self.vote = Vote() if self.rebuild else Vote(image.outcomes.continued_by(self.vote.outcomes))
 
     def use(self, image: Image) -> None:
-        """Switch to an image that is on disk."""
+        """Switch to an image that is already on disk."""
         self.state: S = image.state.decode()
         self.outcomes = image.outcomes
         self._failures: list[LogIndex] = []
         """The failed commands of the batch that is being applied, not yet in `outcomes`."""
         self.state_version = image.version
-        """The highest version of a command that was applied."""
+        """The highest command version applied so far."""
         self.is_switched = image.is_switched
         self.needed_version = 0
         """The version of a snapshot that was too new for this member."""
         self.rebuild = None
         self._digest: str | None = None
-        """The cached digest of the state."""
         self._set_image(image)
 
     def use_copy(self, image: Image) -> None:
@@ -166,14 +165,14 @@ class Replica(Generic[S]):
         return max(1, ROLLBACK_BYTES_MAX // self.image_bytes)
 
     def agrees_with_vote(self, outcomes: Outcomes) -> bool:
-        """False also if the vote is so far ahead that it no longer lists these commands."""
+        """Whether `outcomes` match the vote. False if the vote is too far ahead to list these commands."""
         voted = self.vote.outcomes
         return outcomes.last_index >= voted.listed_after and not outcomes.compare(voted).different_index
 
     # Commands
 
     def version_of(self, data: bytes) -> int:
-        """Return the version that members need in order to apply a command of this one."""
+        """Return the version that members need in order to apply a command proposed here."""
         if self._command_version is None:
             return self.version
         version = self._command_version(decode_command(data))
@@ -274,8 +273,8 @@ class Replica(Generic[S]):
             return str(done.value)
 
     def digest_steps(self) -> Steps[str]:
-        """Hash the state, unless no command was applied since the last time. Nothing may be applied until the
-        end. The result is empty if the state cannot be hashed."""
+        """Hash the state in steps, or return the cached digest. No command may be applied meanwhile. The
+        result is empty if the state cannot be hashed."""
         state = self.state
         try:
             digest = self._digest or (yield from digest_steps(state, self.defaultdicts))
@@ -290,7 +289,7 @@ class Replica(Generic[S]):
         return digest
 
     def adopt_outcomes(self, index: LogIndex) -> None:
-        """Take the outcomes up to `index` from the vote, since the state there has proved to be right."""
+        """Adopt the vote's outcomes up to `index`, where the state has been confirmed as correct."""
         with self._lock:
             self.outcomes = self.vote.outcomes.through(index).continued_by(self.outcomes)
 
@@ -310,7 +309,7 @@ class Replica(Generic[S]):
             return 0  # the saved image stays, so that the right program can replay the log on it
         if not image.applied_index:
             return 0  # the initial state must not take the place of an image that is missing or damaged
-        # The first flushes come early, to find out soon if the state cannot be saved.
+        # Flush early at first, to detect quickly if the state cannot be saved.
         self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)
         self.files.write_image(image)
         return image.applied_index
@@ -333,10 +332,10 @@ class Replica(Generic[S]):
             self._record_unsupported(error)
 
     def _record_unsupported(self, error: UnsupportedState) -> None:
-        text = f"{error}, so it cannot be saved. The log and the memory grow until a command changes that"
-        if text != self.save_error:
-            self.save_error = text
-            logger.error("%s", text)
+        message = f"{error}, so it cannot be saved. The log and the memory grow until a command changes that"
+        if message != self.save_error:
+            self.save_error = message
+            logger.error("%s", message)
 
     # Replacing the state
 
@@ -346,8 +345,8 @@ class Replica(Generic[S]):
         self.files.write_rebuild(rebuild)
 
     def discard_initial_state(self, *, is_new: bool) -> None:
-        """At a member that has joined: without an image, wait for the cluster's state, which may have begun
-        with another initial one."""
+        """On a joined member without an image, wait for the cluster's state, since the cluster may have
+        started from a different initial state."""
         if is_new and not self.applied_index:
             self.discard(NEW_MEMBER)
         elif self.files.image_error and self.rebuild is None:
@@ -366,8 +365,8 @@ class Replica(Generic[S]):
         self._require_version(image.version)
 
     def back_up(self) -> None:
-        """Save a backup of the state before it is replaced. Even a state that only lags may be the last
-        one in which a command had the right effect. Blocks. Raises StorageError."""
+        """Back up the state before it is replaced. Even a state that merely lags may be the last copy in
+        which a command had the correct effect. Blocks. Raises StorageError."""
         if self.files.path and self.applied_index:
             differs = self.rebuild is not None or self.suspect_index or self.history.disputers
             try:

@@ -1,11 +1,12 @@
 """Proposes the SWITCH entry, a feature gate after which refused commands are rolled back (ADR 0041).
 
-Until its log has the entry SWITCH, a cluster keeps what a refused command has changed. So stored logs replay
-as they did, and members of the previous release, which never roll a refusal back, agree with the others. The
-entry is proposed once all members report that they know it, and before the next command. A learner that has
-never run delays nobody.
+Before the SWITCH entry, changes made by a refused command are kept. This lets stored logs replay as before,
+and keeps the cluster consistent with members of the previous release, which never roll back a refusal. The
+entry is proposed before the next command once all members report that they support it. Learners that have
+never run are not waited for.
 
-A member that does not know the entry and comes later cannot differ: it stops there, and reads no later image.
+A member that joins later without support for the entry cannot diverge: it stops at the entry, and rejects
+later images.
 """
 
 from __future__ import annotations
@@ -27,25 +28,25 @@ class Switch:
         self._parts = components.parts
         self._wait_ticks = components.config.election_timeout_ticks
         self._is_founder = is_founder
-        self._knows: dict[NodeId, bool] = {}
-        """What each member has last reported. It is remembered while the member is down."""
+        self._supports_switch: dict[NodeId, bool] = {}
+        """Whether each member supports the entry, as last reported. Retained while the member is down."""
         self._awaited_ticks: dict[NodeId, int] = {}
-        """When this member first missed another one's report."""
+        """The tick at which this member began waiting for each peer's report."""
         self._appended_term: Term = 0
 
     def record(self, node_id: NodeId, knows_switch: bool) -> None:
-        self._knows[node_id] = knows_switch
+        self._supports_switch[node_id] = knows_switch
 
     def propose(self, ticks: int) -> bool:
-        """Propose the entry if all members know it. Return False while commands must wait for a report."""
+        """Propose the entry if all members support it. Return False while commands must wait for a report."""
         parts, core = self._parts, self._parts.core.view
         if self._appended_term == core.term or not core.leader:
             return True
         members, connected = parts.members.effective, parts.transport.connected()
-        if not all(self._knows.get(i, True) for i in members):
+        if not all(self._supports_switch.get(i, True) for i in members):
             return True
         started = {i for i, m in members.items() if not m.is_learner or m.incarnation or i in connected}
-        silent = started - self._knows.keys() - {core.node_id}
+        silent = started - self._supports_switch.keys() - {core.node_id}
         since_ticks = [self._awaited_ticks.setdefault(node_id, ticks) for node_id in silent]
         if silent and ticks <= max(since_ticks) + self._wait_ticks:
             return False

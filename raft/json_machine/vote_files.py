@@ -2,20 +2,20 @@
 
     failures.json   which commands failed, including those after the image
     failures.tail   a copy of its last sector, which is synced first (a doublewrite buffer)
-    voted           how far the vote reaches. Valid only with the failures whose checksum it has
+    voted           how far the vote reaches. Valid only if its checksum matches the failures
 
-They stay open, and a new failure costs two synced sectors, however many came before. Yet failures.json is a
-file that `read_json` accepts. It is padded with spaces so that the end of the list and the checksum are in
-its last sector, which is overwritten in place. When that is full, or earlier outcomes change, the file is
-replaced atomically.
+The files stay open, and a new failure costs two synced sectors regardless of the list's length. failures.json
+is still readable by `read_json`: it is padded with spaces so that the end of the list and the checksum fall
+in its last sector, which is overwritten in place. The file is replaced atomically when that sector is full or
+earlier outcomes change.
 
-What a crash leaves:
+State after a crash:
 
     while failures.tail is written   the old vote. Nobody has counted the new one yet
-    while failures.json is written   either vote; or a torn sector, which the start restores from its copy
-    before `voted` follows           the vote up to the index in failures.json
+    while failures.json is written   either vote; or a torn sector, which startup restores from its copy
+    before `voted` is updated        the vote up to the index in failures.json
 
-Any other loss of failures.json fails the start, unless the image has all of the failures.
+Any other loss of failures.json fails startup, unless the image contains all the failures.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def _pack_voted(last_index: LogIndex, decided_index: LogIndex, failures_crc32: i
 
 
 class _FailuresText:
-    """The content of failures.json: a head that never changes, and the last sector. Apart from the padding,
-    it is spelled as `read_json` spells it for the checksum, so the head is hashed only once."""
+    """The content of failures.json: an immutable head, and the last sector. Apart from the padding, the text
+    matches the canonical form that `read_json` checksums, so the head is hashed only once."""
 
     def __init__(self, outcomes: Outcomes) -> None:
         self.outcomes = outcomes
@@ -65,12 +65,12 @@ class _FailuresText:
         self._added = b""
 
     def extend(self, outcomes: Outcomes) -> None:
-        """Add the further failures of a record that `extends` the present one."""
+        """Append the new failures of a record that `extends` the current one."""
         self._added += b"".join(b", %d" % gap for gap in outcomes.gaps(len(self.outcomes.failures)))
         self.outcomes = outcomes
 
     def last_sector(self) -> bytes:
-        """The result is longer than a sector if too much was added."""
+        """Return the last sector. It exceeds SECTOR_BYTES if too many failures were added."""
         fields = b'"format": %d, "last_index": %d' % (JSON_FORMAT_VERSION, self.outcomes.last_index)
         rest = self._added + b']", ' + fields
         return (rest + b', "crc32": "%08x"}\n' % crc32(rest + b"}", self._head_crc32)).ljust(SECTOR_BYTES)
@@ -88,10 +88,10 @@ class VoteFiles:
         self._disk = OsDisk()
         self._open: dict[str, File] = {}
         self._text: _FailuresText | None = None
-        """What failures.json has, if this process has written it."""
+        """The content of failures.json, if this process has written it."""
 
     def read(self, image_outcomes: Outcomes) -> tuple[Vote, bool]:
-        """Return the saved vote, and whether it is complete. It is not if there is no file, or one without
+        """Return the saved vote, and whether it is complete. It is incomplete if the file is missing or lacks
         `last_index`. Raises StorageError, OSError."""
         try:
             content = self._read_failures()
@@ -137,8 +137,8 @@ class VoteFiles:
         return None
 
     def write(self, vote: Vote, *, syncs: bool) -> None:
-        """Save a vote. Failures are always synced. Unless `syncs`, later successes survive only the end of
-        the process, which saves a sync for each batch of commands. Raises StorageError: fatal."""
+        """Save a vote. Failures are always synced. Unless `syncs`, later successes survive a process crash
+        but not a power cut, which saves one sync per batch of commands. Raises StorageError: fatal."""
         try:
             self._text = self._write_failures(vote.outcomes)
             voted = _pack_voted(vote.outcomes.last_index, vote.decided_index, self._text.failures_crc32)

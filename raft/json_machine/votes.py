@@ -1,15 +1,15 @@
 """How the voters decide which commands have taken effect. Pure functions.
 
-A voter's vote is its record of outcomes. It only grows, and is saved before anybody counts it, so a restart
-with another program cannot change it. A success is decided once a majority has the same record up to it, and
-a failure once no majority for its success is possible. So two decisions cannot contradict each other.
+A voter's vote is its record of outcomes. The record is append-only and is saved before it is counted, so a
+restart with a different program cannot change it. A success is decided once a majority has the same record up
+to that command. A failure is decided once no majority for success is possible. So decisions cannot conflict.
 
 A vote that contradicts a decision is void from there on, and is replaced by the decision. The only other
 change is `reconcile`, between outcomes that have led to the same state.
 
-A voter that cannot apply commands, because its program is too old or its state is lost, copies the votes of
-the voters that can, as far as they all agree. So the cluster still needs only a majority that runs, and the
-copy takes no side.
+A voter that cannot apply commands, because its program is too old or its state is lost, copies the other
+voters' votes as far as they are unanimous. The cluster therefore still needs only a running majority, and a
+copied vote never breaks a tie.
 """
 
 from __future__ import annotations
@@ -27,17 +27,20 @@ class Vote(NamedTuple):
     """The member knows that its outcomes are decided up to this index."""
 
     def continued_by(self, outcomes: Outcomes) -> Vote:
-        """Return the vote with the later ones of `outcomes` added, unless the earlier ones contradict it."""
+        """Return the vote extended by `outcomes`, or unchanged if the two conflict."""
         if outcomes.last_index <= self.outcomes.last_index or self.outcomes.compare(outcomes).different_index:
             return self
         return Vote(self.outcomes.continued_by(outcomes), self.decided_index)
 
 
 class Electorate:
-    """The voters whose votes count. When the voters change, a member may have missed a decision, and must not
-    decide again with the new ones. So until it knows the outcomes up to the change, only a majority of the
-    remaining voters counts, which overlaps every earlier majority. This ends after `change_ticks`, since some
-    of them may be down permanently."""
+    """The voters whose votes count.
+
+    After a membership change, a member that missed a decision must not decide again with the new voters.
+    Until it knows the outcomes up to the change, it requires a majority of the remaining voters, which
+    overlaps every earlier majority. This rule expires after `change_ticks`, since some of them may be down
+    permanently.
+    """
 
     def __init__(self, membership: Membership, change_ticks: int) -> None:
         self._latest = self.membership = membership
@@ -86,16 +89,18 @@ def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Member
 
 
 def copy_unanimous(own: Vote, records: Collection[Outcomes]) -> Vote:
-    """Return `own` with the outcomes added that all of `records` have."""
+    """Return `own` extended by the outcomes on which all `records` agree."""
     for record in records:
         own = own.continued_by(record.through(min(record.compare(each).same_index for each in records)))
     return own
 
 
 def reconcile(own: Vote, other: Outcomes, index: LogIndex) -> Vote:
-    """Return `own` with the outcomes of `other` up to `index`, where both have led to the same state, if the
-    first command on which they differ has failed there. The failure prevails since any program can replay
-    it."""
+    """Resolve a conflict between two records that led to the same state at `index`.
+
+    Adopt the outcomes of `other` up to `index` if it lists the first conflicting command as failed. The
+    failure wins because any program can replay it.
+    """
     first = own.outcomes.compare(other).different_index
     if not 0 < first <= index <= other.last_index:
         return own
@@ -113,8 +118,8 @@ def count_votes(
     *,
     breaks_ties: bool = True,
 ) -> Vote:
-    """Return `own` with the index up to which the voters' `saved` records decide it. `assenting` are voters
-    that do not vote on outcomes, since their state machine is of another kind. They count as agreeing."""
+    """Return `own` with its decided index advanced according to the voters' `saved` records. `assenting`
+    voters run another kind of state machine and cast no votes, so they count as agreeing."""
     support = _support(own.outcomes, saved) | dict.fromkeys(assenting, own.outcomes.last_index)
     index = max(own.decided_index, membership.quorum_index(support))
     if breaks_ties and own.outcomes.has_failed(index + 1):

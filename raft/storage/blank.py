@@ -18,7 +18,7 @@ from raft.storage.sync import sync_path
 
 def is_blank(directory: DataDirectory) -> bool:
     """Whether the directory is certainly blank. The caller must know that its state did not come from a
-    backup. Quick for a directory that is in use. Raises OSError."""
+    backup. Fast for a directory that is in use. Raises OSError."""
     try:
         high_water = find_high_water(directory.disk, directory.log_path)
     except (StorageError, OSError):
@@ -28,14 +28,14 @@ def is_blank(directory: DataDirectory) -> bool:
     with closing(high_water):
         if high_water.mark.term or high_water.mark.is_recovering:
             return False
-    found = inspect_directory(directory.path)  # the mark may lag behind the log
-    if found.verdict is not Verdict.SOUND or found.scan is None or found.installing:
+    inspection = inspect_directory(directory.path)  # the mark may lag behind the log
+    if inspection.verdict is not Verdict.SOUND or inspection.scan is None or inspection.installing:
         return False
-    return not found.scan.hard_state.term and found.scan.positions.next_index <= 1
+    return not inspection.scan.hard_state.term and inspection.scan.positions.next_index <= 1
 
 
 def discard_blank(directory: DataDirectory) -> None:
-    """Make an open, blank directory an unused one. After a crash it is one or the other. Raises OSError."""
+    """Reset an open, blank directory to unused. A crash leaves it blank or unused. Raises OSError."""
     path = directory.path
     for name in (REMOVED_NAME, PEERS_NAME, LAST_APPEND_NAME, STARTS_NAME):
         with suppress(FileNotFoundError):
@@ -54,7 +54,7 @@ def discard_blank(directory: DataDirectory) -> None:
 
 
 def _empty(path: str) -> None:
-    """Empty a directory on another disk. In this order, a log loses its high-water file last."""
+    """Empty a directory on another disk. Sorting by name deletes a log's high-water file last."""
     for entry in sorted(os.scandir(path), key=lambda entry: entry.name):
         if not entry.is_dir(follow_symlinks=False):
             os.unlink(entry)

@@ -1,8 +1,8 @@
 """Lets a node open its files while the process is at its limit of file descriptors.
 
-A node shares that limit with its program, whose connections may use it up for a while. So the process holds
-spare descriptors while a node runs, and closes one when a file cannot be opened. Without a spare, the call
-waits for a free descriptor. Unlike a write or a sync, a failed open has changed nothing, and can be retried.
+A node shares the limit with its application, whose connections may exhaust it temporarily. The process
+therefore holds spare descriptors while a node runs, and closes one when an open fails. If no spare is left,
+the call waits for a free descriptor. Unlike a failed write or sync, a failed open is safe to retry.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LOOP_SPARES: Final = 4
 """The spares that are reserved for the event loop, which cannot close connections while it waits."""
 
 WORKER_WAIT_S_MAX: Final = 15.0
-"""How long a worker waits for a descriptor. A longer wait would look like a hung disk, and block a stop."""
+"""How long a worker waits for a descriptor. A longer wait would look like a hung disk, and block shutdown."""
 LOOP_WAIT_S_MAX: Final = 2.0
 RETRY_S: Final = 0.01
 

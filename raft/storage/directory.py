@@ -1,15 +1,15 @@
 """The data directory: which member it belongs to, and which peers that member has seen.
 
     LOCK            held with flock by the process that uses the directory; contains its process id
-    identity.json   cluster id, node id, incarnation, initial members: made once, never changed. A member that
+    identity.json   cluster id, node id, incarnation, initial members: never modified. A member that
                     joined later also has the initial members, and is not among them
     peers.json      the known incarnations of the other members
-    starts.json     this member's starts, and the last one of each other member (starts.py)
+    starts.json     this member's start ids, and each peer's latest start id (starts.py)
     last-append     when entries were last appended to the log (last_append.py)
     terms.json      the terms of the compacted part of the log (past_terms.py)
-    installing.json exists while a snapshot replaces the state: says which one
+    installing.json exists while a snapshot is being installed, and identifies it
     removed.json    exists if this member was told that it was removed from the cluster
-    copy.json       exists if this directory was found to be a copy of that of a running member
+    copy.json       exists if this directory was found to be a copy of a running member's directory
     log/            the write-ahead log (log_store.py)
     state/          the state machine
 
@@ -17,9 +17,8 @@ The incarnation is a random number generated when the directory is created. Othe
 known node id presents a different incarnation, its disk was lost, and with it the votes and acknowledgements
 that it gave (known bug 47).
 
-What each crash leaves: the directory is made before identity.json, and log/ after it. So a directory without
-identity.json and without a log was never used, and is initialized again. One with a log but without
-identity.json is damaged.
+Crash safety: the directory is created first, then identity.json, then log/. A directory with neither
+identity.json nor a log was never used, and is initialized again. A log without identity.json is corruption.
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ T = TypeVar("T")
 
 
 class InitialMember(NamedTuple):
-    """A member of the cluster at its first start."""
+    """A member of the cluster at bootstrap."""
 
     name: str
     peer_urls: tuple[str, ...]
@@ -87,14 +86,13 @@ def members_at(*addresses: str) -> dict[NodeId, InitialMember]:
 
 
 def default_cluster_id(members: Mapping[NodeId, InitialMember]) -> int:
-    """Return the id of a cluster that was given none. All members compute the same one at their first start,
-    so this formula can never change."""
+    """Derive a cluster id from the initial members. Every member must compute the same id at bootstrap, so
+    this formula can never change."""
     text = json.dumps([[node_id, sorted(members[node_id].peer_urls)] for node_id in sorted(members)])
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) or 1
 
 
 def random_incarnation() -> int:
-    """Return a random number of 64 bits that is not 0."""
     return secrets.randbits(64) or 1
 
 
@@ -151,15 +149,14 @@ class DataDirectory:
     ) -> DataDirectory:
         """Lock the directory. At the first start, create it and its identity.
 
-        The first start needs `node_id` and `members`. Without `cluster_id`, it is derived from `members`. If
-        `is_joining`, `members` are those with which the cluster began, this member is added later, and
-        `cluster_id` is needed. At later starts these two are ignored, and given ids must match those in the
-        directory.
-        By default `disk` is the real file system, with the lock. Other disks are not shared, and need no
-        lock.
+        The first start needs `node_id` and `members`. By default, `cluster_id` is derived from `members`. If
+        `is_joining`, `members` are the cluster's initial members, this member is added later, and
+        `cluster_id` is needed. At later starts `members` and `is_joining` are ignored, and any ids passed
+        must match the stored ids. By default `disk` is the real file system, with the lock. Other disks are
+        not shared, and need no lock.
 
-        Raises DataDirectoryLocked, WrongIdentity, CorruptIdentity, FormatTooNew, and StorageError for errors
-        of the file system.
+        Raises DataDirectoryLocked, WrongIdentity, CorruptIdentity, FormatTooNew, and StorageError for file
+        system errors.
         """
         lock = None
         try:
@@ -221,13 +218,12 @@ class DataDirectory:
 
     @property
     def incarnations(self) -> Mapping[NodeId, int]:
-        """The known incarnations of other members."""
         return self._incarnations
 
     def check_log(self) -> None:
-        """Raise LostDurableData if the log has disappeared. A member that has started before had one.
-        Without this check it would start with an empty log under its old incarnation, which its peers accept.
-        It could vote twice, and would lack entries that it acknowledged.
+        """Raise LostDurableData if a member that has run before has no log. Otherwise it would start with an
+        empty log under its old incarnation, which its peers accept. It could then vote twice, and would lack
+        entries that it acknowledged.
 
         A member without peers may be reset, by deleting both its log and its state.
         """
@@ -280,18 +276,16 @@ class DataDirectory:
         return self._record_starts(lambda: self.starts.peer_remembers(start))
 
     def record_rollback(self) -> None:
-        """Record that this directory is a stale copy, taken since the last start. Raises StorageError:
+        """Record that this directory is a stale copy made since the last start. Raises StorageError:
         fatal."""
         self._record_starts(self.starts.lost_since_start)
 
     def remember_start(self, node_id: NodeId, start: int) -> None:
-        """Persist the latest start id of a peer. Blocks if it is new. Raises StorageError:
-        fatal."""
+        """Persist a peer's latest start id. Blocks if it is new. Raises StorageError: fatal."""
         self._record_starts(lambda: self.starts.remember(node_id, start))
 
     def record_recovered(self) -> None:
-        """Record that this member again has everything that it ever acknowledged. Raises StorageError:
-        fatal."""
+        """Record that this member has regained everything it acknowledged. Raises StorageError: fatal."""
         self._record_starts(self.starts.caught_up)
 
     def _record_starts(self, step: Callable[[], T]) -> T:
@@ -300,8 +294,8 @@ class DataDirectory:
         except OSError as error:
             raise self._unwritable(STARTS_NAME, error) from error
 
-    # A snapshot replaces the state, and then the log. After a crash between the two, installing.json tells
-    # the next start to bring the log in line with the state (ADR 0006).
+    # A snapshot replaces the state first, then the log. After a crash in between, installing.json tells
+    # startup to reset the log to match the state (ADR 0006).
 
     def record_installing(self, index: LogIndex, term: Term, membership: Membership) -> None:
         """Durably record that a snapshot at `index` is about to replace the state. The entry there has
@@ -336,8 +330,8 @@ class DataDirectory:
         self._remove(INSTALLING_NAME)
 
     def record_removed(self) -> None:
-        """Durably record that the cluster has removed this member. Later starts find `is_removed`. Blocks.
-        Raises StorageError: fatal."""
+        """Durably record that the cluster has removed this member. `is_removed` stays set after a restart.
+        Blocks. Raises StorageError: fatal."""
         if self.is_removed:
             return
         try:
@@ -347,8 +341,8 @@ class DataDirectory:
         self.is_removed = True
 
     def record_copy(self, original: str | None) -> None:
-        """Durably record that this directory is a copy of that of the member at the address `original`, or
-        with None that it is the member's after all. Blocks. Raises StorageError."""
+        """Durably mark this directory as a copy of the member at address `original`. None clears the mark.
+        Blocks. Raises StorageError."""
         if original is None:
             self._remove(COPY_NAME)
             return
@@ -359,8 +353,8 @@ class DataDirectory:
             raise self._unwritable(COPY_NAME, error) from error
 
     def original(self) -> str | None:
-        """Return the address that `record_copy` wrote, unless the directory has got another identity since.
-        Raises StorageError."""
+        """Return the address that `record_copy` wrote, unless the directory has a new identity. Raises
+        StorageError."""
         try:
             content = read_json(self.disk, self.path, COPY_NAME)
         except FileNotFoundError:
@@ -393,7 +387,7 @@ class DataDirectory:
         return None if self._lock is None else self._lock.fileno()
 
     def close(self) -> None:
-        """Release the lock."""
+        """Release the directory lock."""
         _release(self._lock)
         self._lock = None
 
@@ -465,8 +459,7 @@ def _identity(
     is_joining: bool,
     make_incarnation: Callable[[], int],
 ) -> tuple[Identity, Mapping[NodeId, InitialMember], bool]:
-    """Read or create the identity, and compare it with the given ids. Also return whether this member
-    joined."""
+    """Read or create the identity and check the given ids. Also return whether this member joined."""
     file = f"{path}/{IDENTITY_NAME}"
     try:
         content = read_json(disk, path, IDENTITY_NAME)
@@ -485,13 +478,13 @@ def _identity(
         identity = _make_identity(disk, path, cluster_id, node_id, members, is_joining, make_incarnation)
         return identity, dict(members), is_joining
     identity, known_members, is_joined = _decode_identity(content, file)
-    for label, found, expected in (
+    for label, saved, expected in (
         ("cluster", identity.cluster_id, cluster_id),
         ("node", identity.node_id, node_id),
     ):
-        if expected is not None and found != expected:
+        if expected is not None and saved != expected:
             raise UnexpectedId(
-                f"{file} says that this is the data of {label} {found:x}, but {label} {expected:x} was asked "
+                f"{file} says that this is the data of {label} {saved:x}, but {label} {expected:x} was asked "
                 "for. What to do: give each node its own data directory, and the initial cluster that it was "
                 f"first started with; if this node was removed and added under a new id, {REPLACE_MEMBER}"
             )
@@ -530,7 +523,6 @@ def _make_identity(
 def _decode_identity(
     content: dict[str, Any], file: str
 ) -> tuple[Identity, dict[NodeId, InitialMember], bool]:
-    """Parse the content of identity.json. Raises CorruptIdentity."""
     try:
         return _decode_fields(content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:

@@ -1,5 +1,4 @@
-"""The few operations that storage needs from a file system, and their real implementation. The simulator uses
-memory_disk.py instead.
+"""The file system interface used by storage, and its real implementation. The simulator uses memory_disk.py.
 
 Every method may raise OSError. The caller must treat any OSError from a write or a sync as fatal: it is
 unknown what reached the disk, and a retried fsync may falsely report success (Rebello et al., ATC 2020).
@@ -69,8 +68,7 @@ class Disk(Protocol):
     def sync_directory(self, path: str) -> None:
         """Make created, renamed and removed names in a directory durable (fsync)."""
 
-    def free_bytes(self, path: str) -> int:
-        """Return the free space on the file system of `path`."""
+    def free_bytes(self, path: str) -> int: ...
 
 
 def write_file(disk: Disk, path: str, data: bytes) -> None:
@@ -85,7 +83,7 @@ def write_file(disk: Disk, path: str, data: bytes) -> None:
 
 
 def replace_file(disk: Disk, directory: str, name: str, data: bytes) -> None:
-    """Replace the file `name` by one with `data`, durably and atomically."""
+    """Replace the file `name` with `data`, durably and atomically."""
     path = f"{directory}/{name}"
     write_file(disk, f"{path}.new", data)
     disk.rename(f"{path}.new", path)
@@ -96,7 +94,7 @@ _READ_BYTES_MAX = 1 << 30
 """Linux transfers at most 2 GiB in one read or write call. Stay well below."""
 
 
-def _names_file(method: Callable[Concatenate[OsFile, P], T]) -> Callable[Concatenate[OsFile, P], T]:
+def _with_path_in_errors(method: Callable[Concatenate[OsFile, P], T]) -> Callable[Concatenate[OsFile, P], T]:
     """Add the file's path to a method's OSError. A system call on a descriptor reports none."""
 
     @wraps(method)
@@ -111,7 +109,7 @@ def _names_file(method: Callable[Concatenate[OsFile, P], T]) -> Callable[Concate
 
 
 class OsFile:
-    """An open file of the operating system. Garbage collection does not close it."""
+    """A real open file. Garbage collection does not close it."""
 
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor = descriptor
@@ -120,7 +118,7 @@ class OsFile:
     def fileno(self) -> int:
         return self._descriptor
 
-    @_names_file
+    @_with_path_in_errors
     def write_at(self, data: bytes, offset: int) -> None:
         written = os.pwrite(self._descriptor, data, offset)
         if written == len(data):
@@ -132,7 +130,7 @@ class OsFile:
                 raise OSError(errno.EIO, "write made no progress")
             written += count
 
-    @_names_file
+    @_with_path_in_errors
     def read_at(self, length: int, offset: int) -> bytes:
         data = os.pread(self._descriptor, min(length, _READ_BYTES_MAX), offset)
         if len(data) == length or not data:
@@ -150,11 +148,11 @@ class OsFile:
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
 
-    @_names_file
+    @_with_path_in_errors
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
 
-    @_names_file
+    @_with_path_in_errors
     def allocate(self, size: int) -> bool:
         if not hasattr(os, "posix_fallocate"):
             return False
@@ -166,7 +164,7 @@ class OsFile:
             raise
         return True
 
-    @_names_file
+    @_with_path_in_errors
     def sync_data(self) -> None:
         sync_file(self._descriptor, data_only=True)
 
@@ -189,7 +187,7 @@ class OsDisk:
 
     def exists(self, path: str) -> bool:
         # Not os.path.exists: it returns False if a directory cannot be read. A log without read permission
-        # must not be taken for a missing log.
+        # must not be mistaken for a missing log.
         try:
             os.stat(path)
         except FileNotFoundError:
@@ -210,8 +208,8 @@ class OsDisk:
         os.unlink(path)
 
     def free_bytes(self, path: str) -> int:
-        found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
+        stats = os.statvfs(path)
+        return stats.f_bavail * stats.f_frsize
 
     def sync_directory(self, path: str) -> None:
         with_descriptor(sync_path, path)

@@ -1,4 +1,4 @@
-"""A histogram of durations that is very cheap to add to."""
+"""A low-overhead histogram of durations."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class LatestDurations(deque[float]):
 
     @property
     def recent_min_s(self) -> float:
-        """The shortest recent duration, so that a single slow one does not count. 0 if there were too few."""
+        """The shortest recent duration, which ignores a single outlier. 0 if there are too few samples."""
         latest_s = tuple(self)
         return min(latest_s) if len(latest_s) == _LATEST else 0.0
 
@@ -34,8 +34,7 @@ class Durations:
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
-        """For each bound the number of durations up to it and above the bound before. The last counts all
-        longer ones."""
+        """The count per bucket, not cumulative. The last bucket is for durations above all bounds."""
         self.total_s = 0.0
         self._latest_s = LatestDurations()
 
@@ -46,6 +45,5 @@ class Durations:
 
     @property
     def recent_min_s(self) -> float:
-        """The shortest of the last few durations, so that a single slow one does not count. 0 if there were
-        too few."""
+        """See `LatestDurations.recent_min_s`."""
         return self._latest_s.recent_min_s

@@ -1,4 +1,4 @@
-"""Storage errors. Each fault has its own class, because each needs a different remedy.
+"""Storage errors. Each has its own class, because each needs a different remedy.
 
 All but two are StorageError, which is fatal: a node must not keep running on a disk that it cannot trust.
 Every message names the file and says what to do.
@@ -27,7 +27,7 @@ class CorruptLog(StorageError):
 
 
 class MissingSegment(StorageError):
-    """A file of the log is missing."""
+    """A log file is missing."""
 
     suggests_replacement = True
 
@@ -37,7 +37,7 @@ class MissingSegment(StorageError):
 
 
 class WrongSegment(StorageError):
-    """A file of the log belongs to another node, or has the name of another file."""
+    """A log file belongs to another node, or has the wrong name."""
 
     suggests_replacement = True
 
@@ -101,7 +101,7 @@ class StateAheadOfLog(StorageError):
 
 
 class CorruptIdentity(StorageError):
-    """A small file beside the log cannot be read, or identity.json is missing although there is a log."""
+    """A metadata file is unreadable, or there is a log but no identity.json."""
 
     suggests_replacement = True
 
@@ -130,5 +130,5 @@ class TooManyPeers(RaftError):
 
 
 def os_reason(error: OSError, path: str) -> str:
-    """Return the system's message and the file that it is about, which is `path` if the error names none."""
+    """Format an OSError with its file name, which defaults to `path`."""
     return f"{error.strerror or error} ({error.filename or path})"

@@ -1,18 +1,17 @@
-"""The high-water file: how far the log was durable, stored apart from the log.
+"""The high-water file, which records separately from the log how much of the log was durable.
 
-A log alone cannot show that its tail was lost: a flipped bit in the last batch looks like a torn write. So a
-second small file remembers the number of a batch that was certainly synced, with the term and vote. It is
-written at once when term or vote change, because a forgotten vote could be cast twice. For entries it is
-written later, by a timer. Damage to batches written since the last tick is taken for a torn write. To lose an
-entry, that damage and the loss of a second copy must coincide.
+A log alone cannot reveal that its tail was lost: a flipped bit in the last batch looks like a torn write. So
+this file stores the *mark*: the number of a batch known to be synced, with the term and vote. It is written
+immediately when the term or vote changes, because a forgotten vote could be cast twice. For entries it is
+updated later, on a timer, so corruption in batches since the last tick is treated as a torn write. An entry
+is lost only if such corruption coincides with the loss of a second copy.
 
-A log that ends below the mark has lost durable data. From then on its member is *recovering*, until it again
-has everything that it ever acknowledged. This is recorded in the slot itself. So one write makes the mark and
-this fact durable together, and a member whose file was removed cannot start.
+A log that ends below the mark has lost durable data. The member is then *recovering* until it has regained
+everything it ever acknowledged. This flag is stored in the same slot as the mark, so one write makes both
+durable. A member whose high-water file was removed cannot start.
 
-There are two slots on pages of their own, written alternately, each with a crc: while one is written, the
-other is intact. The slot with the higher sequence number is valid. A slot of version 1 ends before
-`lost_batch`: its member is not recovering.
+The file has two checksummed slots on separate pages. They are written alternately, so one is always intact,
+and the higher sequence number wins. A version 1 slot has no `lost_batch`, and means not recovering.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ _CRC = struct.Struct("<I")
 
 
 class Mark(NamedTuple):
-    """What was durable when the mark was made."""
+    """A batch number, term and vote that are known to be durable."""
 
     batch: int = 0
     term: Term = 0
@@ -88,13 +87,13 @@ class HighWater:
         try:
             content = file.read_at(2 * SLOT_BYTES, 0)
             slots = [_decode_slot(content[:SLOT_BYTES], path), _decode_slot(content[SLOT_BYTES:], path)]
-            found = [slot for slot in slots if slot is not None]
-            if not found:
+            valid_slots = [slot for slot in slots if slot is not None]
+            if not valid_slots:
                 raise CorruptIdentity(path, "both slots are unreadable: what this log once held is unknown")
         except BaseException:
             file.close()
             raise
-        sequence, mark = max(found)
+        sequence, mark = max(valid_slots)
         return cls(file, path, mark, sequence)
 
     def write(self, mark: Mark) -> None:
@@ -114,10 +113,10 @@ def open_high_water(disk: Disk, directory: str) -> HighWater:
 
     Raises what `find_high_water` raises.
     """
-    found = find_high_water(disk, directory)
-    if found is not None:
-        return found
-    # Even if the directory existed: an earlier process may have ended just before this sync.
+    existing = find_high_water(disk, directory)
+    if existing is not None:
+        return existing
+    # Sync even if the directory existed: an earlier process may have crashed just before this point.
     disk.sync_directory(directory.rpartition("/")[0] or "/")
     return HighWater.create(disk, directory)
 
@@ -131,8 +130,8 @@ def find_high_water(disk: Disk, directory: str) -> HighWater | None:
         return HighWater.open(disk, directory)
     except FileNotFoundError:
         pass
-    # The high-water file is durable before any other file is made. Segments without it mean that somebody
-    # removed it, and it is no longer known what this member acknowledged.
+    # The high-water file is made durable before any segment is created. So it must have been deleted, and
+    # what this member acknowledged is now unknown.
     if list_segments(disk, directory):
         path = f"{directory}/{HIGH_WATER_NAME}"
         raise LostDurableData((path,), "the file is gone, although the log has segments")

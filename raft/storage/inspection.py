@@ -1,15 +1,15 @@
 """Read-only inspection of a data directory.
 
 The verdict comes from recovery.py: `scan_log` and `check_complete` give the same results here as at startup.
-In addition, each segment is read by itself, record by record until the checksum chain breaks. So a
-log that a start refuses can still be examined, and the damage located.
+In addition, each segment is read by itself, record by record until the checksum chain breaks. This locates
+the corruption in a log that startup rejects.
 
 Values are never shown, because a log holds everything that was ever written. An entry is shown with index,
 term, kind and size; a configuration with its ids.
 
-A running node may append to its log, and create and remove segments, while they are read here. So a fault is
-reported as damage only if two scans find it with the same message. Bytes before the tail do not change, so a
-real fault persists, whereas an artifact of a concurrent write does not.
+A running node may append to the log, and create or remove segments, during the inspection. So an error is
+reported as corruption only if two scans produce the same message. Bytes before the tail never change, so real
+corruption persists, whereas an artifact of a concurrent write does not.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from raft.storage.recovery import LogScan, check_complete, close_files, scan_log
 from raft.storage.segment import list_segments, segment_path
 
 SCANS_MAX = 6
-"""The most scans of a running node's log, in order to find the same fault twice."""
+"""How many times to scan a running node's log while waiting for the same error twice."""
 
 
 class Verdict(StrEnum):
-    """What a node would do with the directory at a start, from best to worst."""
+    """How a node would treat the directory at startup, from best to worst."""
 
     SOUND = "sound"
     TORN = "torn"
@@ -59,19 +59,19 @@ class Verdict(StrEnum):
     """The tail of the log was lost, and the member has not caught up yet. It starts without a vote
     (recovery.py). The only member of a cluster refuses to start."""
     UNKNOWN = "unknown"
-    """A running node changes the log so fast that no fault was seen twice."""
+    """A running node is changing the log so fast that no error was seen twice."""
     DAMAGED = "damaged"
     """A node refuses to start from the directory."""
 
 
 class Finding(NamedTuple):
-    """Something that a node does not leave behind when it stops normally."""
+    """An anomaly that a clean shutdown would not leave behind."""
 
     path: str
     offset: int | None
-    """The byte in the file, if the finding is about one."""
+    """The byte offset in the file, if applicable."""
     kind: str
-    """The name of the error that a start would raise, or "Torn"."""
+    """The name of the error that startup would raise, or "Torn"."""
     text: str
     """What was found and what was expected, in human-readable form."""
 
@@ -108,7 +108,7 @@ class SegmentInfo:
     first_batch: int = 0
     last_batch: int = 0
     first_index: LogIndex = 0
-    """The lowest entry in it, or 0 if it has none. Includes entries that were replaced later."""
+    """The lowest index in the segment, or 0 if it has no entries. Includes replaced entries."""
     last_index: LogIndex = 0
     chain: int = 0
     """The crc of its last intact record, which the next segment's header must name."""
@@ -127,7 +127,7 @@ class TruncationInfo(NamedTuple):
     kind: str
     """"compaction" or "snapshot"."""
     first_index: LogIndex
-    """Where the log begins since then."""
+    """The log's first index after this record."""
     previous_term: Term
     dropped_through: int
     """Segments up to this one are no longer valid."""
@@ -135,7 +135,7 @@ class TruncationInfo(NamedTuple):
 
 @dataclass(slots=True)
 class Inspection:
-    """Everything that was found in a data directory."""
+    """The result of inspecting a data directory."""
 
     path: str
     holder: int | None = None
@@ -143,12 +143,12 @@ class Inspection:
     directory: DataDirectory | None = None
     """None if the directory has no readable identity."""
     installing: tuple[LogIndex, Term, Membership] | None = None
-    """The snapshot that was replacing the state when the node ended."""
+    """The snapshot that was being installed when the node stopped."""
     high_water: Mark | None = None
     segments: list[SegmentInfo] = field(default_factory=list)
     beginnings: list[TruncationInfo] = field(default_factory=list)
     hard_state: HardState | None = None
-    """The last one that could be read, even if the log is damaged after it."""
+    """The last readable hard state, even if the log is corrupt after it."""
     scan: LogScan | None = None
     """The log as it is read at startup, with its files closed. None if startup would fail earlier."""
     findings: list[Finding] = field(default_factory=list)
@@ -159,7 +159,7 @@ class Inspection:
         self.verdict = max(self.verdict, verdict, key=worst.index)
 
     def memberships(self) -> Sequence[tuple[LogIndex, Membership]]:
-        """Return the (index, configuration) that a start reads, oldest first, or () if it cannot."""
+        """Return the (index, configuration) pairs that startup reads, oldest first, or () if it fails."""
         return self.scan.memberships.decoded() if self.scan is not None else ()
 
     def entries(
@@ -237,21 +237,21 @@ def inspect_directory(path: str, *, disk: Disk | None = None, holder: int | None
     twice.
     """
     if disk is None:
-        disk, holder = ReadOnlyDisk(), _holder(path)
-    found = Inspection(path, holder)
+        disk, holder = ReadOnlyDisk(), _lock_holder(path)
+    inspection = Inspection(path, holder)
     attempts = SCANS_MAX if holder is not None else 1
     for step, where in ((_inspect_directory, path), (_check_log, f"{path}/log")):
         fault, is_settled = _scan_until_stable(
-            partial(_finding_of, partial(step, disk, found), where), attempts
+            partial(_finding_of, partial(step, disk, inspection), where), attempts
         )
         if fault is not None:
-            found.findings.append(fault)
-            found.worsen(Verdict.DAMAGED if is_settled else Verdict.UNKNOWN)
-    _inspect_segments(disk, f"{path}/log", found)
-    return found
+            inspection.findings.append(fault)
+            inspection.worsen(Verdict.DAMAGED if is_settled else Verdict.UNKNOWN)
+    _inspect_segments(disk, f"{path}/log", inspection)
+    return inspection
 
 
-def _holder(path: str) -> int | None:
+def _lock_holder(path: str) -> int | None:
     """Return the process id of the node that holds the lock, 0 if it cannot be read, or None if no node does.
 
     The lock is released at once. Keeping it could prevent a node from starting, which would be worse than
@@ -272,8 +272,8 @@ def _holder(path: str) -> int | None:
 
 
 def _scan_until_stable(scan_once: Callable[[], Finding | None], attempts: int) -> tuple[Finding | None, bool]:
-    """Scan until there is no fault, or the same fault twice. With a single attempt, once is enough. Return
-    the last result, and whether it is conclusive."""
+    """Scan until there is no error, or the same error occurs twice. Return the last result, and whether it is
+    conclusive. With `attempts` of 1, the only scan is conclusive."""
     fault = scan_once()
     for _ in range(attempts - 1):
         before, fault = fault, None if fault is None else scan_once()
@@ -297,40 +297,42 @@ def _finding_of(step: Callable[[], None], where: str) -> Finding | None:
     return None
 
 
-def _inspect_directory(disk: Disk, found: Inspection) -> None:
-    log = f"{found.path}/log"
+def _inspect_directory(disk: Disk, inspection: Inspection) -> None:
+    log = f"{inspection.path}/log"
     try:
-        found.directory = DataDirectory.open_read_only(found.path, disk)
+        inspection.directory = DataDirectory.open_read_only(inspection.path, disk)
     except FileNotFoundError:
         if disk.exists(log) and disk.listdir(log):
-            file = f"{found.path}/{IDENTITY_NAME}"
+            file = f"{inspection.path}/{IDENTITY_NAME}"
             raise CorruptIdentity(file, f"the file is gone, and {log} holds a log") from None
         return  # the node ended before it had an identity, and will initialize the directory again
-    found.installing = found.directory.installing()
+    inspection.installing = inspection.directory.installing()
 
 
-def _check_log(disk: Disk, found: Inspection) -> None:
+def _check_log(disk: Disk, inspection: Inspection) -> None:
     """Read the log like `open_log`, and raise the same errors."""
-    log = f"{found.path}/log"
-    found.scan = None
-    if found.directory is not None:
-        found.directory.check_log()
+    log = f"{inspection.path}/log"
+    inspection.scan = None
+    if inspection.directory is not None:
+        inspection.directory.check_log()
     if not disk.exists(log):
         return
-    # Read this before the log, which is always ahead of it. Otherwise a running node's log might seem to lack
-    # data.
+    # Read the mark first, since the log is always ahead of it. Otherwise a running node could appear to have
+    # lost data.
     high_water = find_high_water(disk, log)
     if high_water is not None:
-        found.high_water = high_water.mark
+        inspection.high_water = high_water.mark
         high_water.close()
-    identity = found.directory.identity if found.directory is not None else _identity_in_headers(disk, log)
+    identity = (
+        inspection.directory.identity if inspection.directory is not None else _identity_in_headers(disk, log)
+    )
     if identity is None:
         return
     scan = scan_log(disk, log, identity)
     close_files(scan)
-    found.scan = scan
-    found.hard_state = scan.hard_state
-    mark = found.high_water or Mark()
+    inspection.scan = scan
+    inspection.hard_state = scan.hard_state
+    mark = inspection.high_water or Mark()
     loss = check_complete(scan, mark, log, f"{log}/{HIGH_WATER_NAME}")
     if loss or mark.is_recovering:
         path = segment_path(log, scan.end_generation)
@@ -338,9 +340,9 @@ def _check_log(disk: Disk, found: Inspection) -> None:
             f"{path} ends at byte {scan.end_offset}: {loss}. " if loss else "Durable data was lost before. "
         )
         text += "The member has no vote until it has caught up"
-        found.findings.append(Finding(path, scan.end_offset, "LostDurableData", text))
-        found.worsen(Verdict.RECOVERING)
-    if found.holder is not None:
+        inspection.findings.append(Finding(path, scan.end_offset, "LostDurableData", text))
+        inspection.worsen(Verdict.RECOVERING)
+    if inspection.holder is not None:
         return  # what looks torn is being written
     for torn in scan.torn:
         path = segment_path(log, torn.generation)
@@ -348,13 +350,12 @@ def _check_log(disk: Disk, found: Inspection) -> None:
             f"{path} is torn at byte {torn.start}: {torn.end - torn.start} bytes belong to no complete "
             f"batch; batch {scan.batch + 1} was being written when the node ended. Startup truncates them"
         )
-        found.findings.append(Finding(path, torn.start, "Torn", text))
-        found.worsen(Verdict.TORN)
+        inspection.findings.append(Finding(path, torn.start, "Torn", text))
+        inspection.worsen(Verdict.TORN)
 
 
 def _identity_in_headers(disk: Disk, log: str) -> Identity | None:
-    """Return the identity in the log's own headers, for a directory without one. That damage is reported
-    already."""
+    """Return the identity from the segment headers. The lack of a valid identity.json is already reported."""
     for generation in list_segments(disk, log):
         with _Segment(disk, segment_path(log, generation)) as segment:
             for _, header in segment.records():
@@ -362,8 +363,7 @@ def _identity_in_headers(disk: Disk, log: str) -> Identity | None:
     return None
 
 
-def _inspect_segments(disk: Disk, log: str, found: Inspection) -> None:
-    """Read each segment by itself."""
+def _inspect_segments(disk: Disk, log: str, inspection: Inspection) -> None:
     try:
         generations = list_segments(disk, log)
     except OSError:
@@ -371,22 +371,21 @@ def _inspect_segments(disk: Disk, log: str, found: Inspection) -> None:
     for generation in generations:
         info = SegmentInfo(segment_path(log, generation), generation)
         try:
-            _inspect_segment(disk, info, found)
+            _inspect_segment(disk, info, inspection)
         except FileNotFoundError:
             continue  # dropped meanwhile
         except (OSError, ValueError):
-            # Already reported, if a start reads this segment. Show what was read up to here.
+            # Already reported if startup reads this segment. Keep what was read so far.
             pass
-        found.segments.append(info)
+        inspection.segments.append(info)
 
 
-def _inspect_segment(disk: Disk, info: SegmentInfo, found: Inspection) -> None:
-    """Fill in `info` from the segment's records. Raises OSError, ValueError."""
+def _inspect_segment(disk: Disk, info: SegmentInfo, inspection: Inspection) -> None:
     with _Segment(disk, info.path) as segment:
         info.size_bytes = segment.reader.size
         info.written_bytes = segment.reader.last_written(0)
         for offset, record in segment.records():
-            _inspect_record(record, offset, info, found)
+            _inspect_record(record, offset, info, inspection)
             info.records += 1
             info.batches += record.is_batch_end
             info.first_batch = info.first_batch or record.batch
@@ -396,8 +395,7 @@ def _inspect_segment(disk: Disk, info: SegmentInfo, found: Inspection) -> None:
         info.written_bytes = max(info.written_bytes, info.whole_bytes)
 
 
-def _inspect_record(record: Record, offset: int, info: SegmentInfo, found: Inspection) -> None:
-    """Add one record to `info` and `found`. Raises ValueError."""
+def _inspect_record(record: Record, offset: int, info: SegmentInfo, inspection: Inspection) -> None:
     kind = record.type
     if kind == RecordType.SEGMENT_HEADER:
         info.header = decode_segment_header(record.payload)
@@ -406,11 +404,11 @@ def _inspect_record(record: Record, offset: int, info: SegmentInfo, found: Inspe
         entries = decode_entries(bytes(record.payload))
         info.first_index = min(info.first_index or entries[0].index, entries[0].index)
         info.last_index = max(info.last_index, entries[-1].index)
-    elif kind == RecordType.HARD_STATE and found.scan is None:
-        found.hard_state = decode_hard_state(record.payload)
+    elif kind == RecordType.HARD_STATE and inspection.scan is None:
+        inspection.hard_state = decode_hard_state(record.payload)
     elif kind == RecordType.TRUNCATED_PREFIX:
         prefix = decode_truncated_prefix(record.payload)
-        found.beginnings.append(
+        inspection.beginnings.append(
             TruncationInfo(
                 info.path,
                 offset,
@@ -422,7 +420,7 @@ def _inspect_record(record: Record, offset: int, info: SegmentInfo, found: Inspe
         )
     elif kind == RecordType.SNAPSHOT_MARK:
         mark = decode_snapshot_mark(record.payload)
-        found.beginnings.append(
+        inspection.beginnings.append(
             TruncationInfo(info.path, offset, "snapshot", mark.index + 1, mark.term, mark.dropped_through)
         )
 
@@ -441,8 +439,7 @@ class _Segment:
         self._file.close()
 
     def records(self) -> Iterator[tuple[int, Record]]:
-        """Yield (offset, record) as long as each record follows the one before. Raises OSError,
-        ValueError."""
+        """Yield (offset, record) until the checksum chain breaks. Raises OSError, ValueError."""
         header = self.reader.record_at(0)
         if header is None or header.type != RecordType.SEGMENT_HEADER:
             return

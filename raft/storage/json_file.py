@@ -1,6 +1,6 @@
 """Small JSON files that are replaced as a whole, with a checksum.
 
-People can read them. The checksum detects flipped bits and manual edits, which could turn one id into
+The files are human-readable. The checksum detects bit flips and manual edits, which could turn one id into
 another.
 """
 
@@ -17,7 +17,7 @@ from raft.storage.errors import CorruptIdentity, FormatTooNew
 
 JSON_FORMAT_VERSION = 1
 JSON_BYTES_MAX = 4 * 1024 * 1024 + 2 * MEMBERSHIP_BYTES_MAX
-"""More than any file needs. One of them contains a configuration in hexadecimal digits."""
+"""Larger than any valid file. installing.json contains a hex-encoded configuration."""
 _CHECKSUM = "crc32"
 
 

@@ -1,12 +1,12 @@
-"""Records when entries were last appended to the log. The next process on the machine reads this to tell how
-long the log has been quiet (raft/runtime/quiet_time.py).
+"""Records when entries were last appended to the log. The next process on the machine reads this to learn how
+long the log has been idle (raft/runtime/quiet_time.py).
 
     last-append     the boot id, the member's start id, a batch number, and a time in seconds since the boot
 
-The record says that all entries of the batches up to this one had arrived by that time. It is written before
-each batch of the log, and never synced: a reboot makes it meaningless, and until then the page cache has it.
-A disk that vanishes and comes back may have the whole log but an older record. That record names an older
-batch, so it is ignored.
+The record states that all entries up to this batch had arrived by that time. It is written before each log
+batch and never synced: it is meaningless after a reboot, and the page cache holds it until then. A disk that
+is detached and reattached may have the whole log but a stale record, which is ignored because its batch
+number is too low.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ def _boot_id() -> bytes:
 
 class LastAppend:
     """The open file last-append, which only the log's writer uses. `starts` must already include the current
-    start, and `last_batch` is the log's last. Construction raises OSError."""
+    start, and `last_batch` is the log's last batch number. Construction raises OSError."""
 
     def __init__(self, disk: Disk, directory: str, starts: Starts, last_batch: int) -> None:
         self._start = starts.own
         self._boot_id = _boot_id()
         self._file = disk.open(f"{directory}/{LAST_APPEND_NAME}", create=True)
         try:
-            found_s = self._read(starts, last_batch)
-            self.time_s = machine_s() if found_s is None else found_s
+            stored_s = self._read(starts, last_batch)
+            self.time_s = machine_s() if stored_s is None else stored_s
             """All entries of the log had arrived by this time."""
             file, data, offset = self.stage(last_batch, has_entries=False)
             file.write_at(data, offset)  # this process may end before it writes a batch
@@ -60,15 +60,15 @@ class LastAppend:
             raise
 
     def _read(self, starts: Starts, last_batch: int) -> float | None:
-        found = self._file.read_at(_RECORD.size, 0)
-        if len(found) != _RECORD.size or starts.is_copied:
+        data = self._file.read_at(_RECORD.size, 0)
+        if len(data) != _RECORD.size or starts.is_copied:
             return None
-        boot_id, start, batch, time_s = _RECORD.unpack(found)
+        boot_id, start, batch, time_s = _RECORD.unpack(data)
         is_current = (boot_id, start) == (self._boot_id, starts.previous) and batch >= last_batch
         return float(time_s) if is_current else None
 
     def stage(self, batch: int, *, has_entries: bool) -> FileWrite:
-        """Return the write that must precede that of a batch."""
+        """Return the write that must precede the write of `batch`."""
         if has_entries:
             self.time_s = machine_s()
         return self._file, _RECORD.pack(self._boot_id, self._start, batch, self.time_s), 0

@@ -15,18 +15,18 @@ from raft.core.types import LogIndex, Membership, SnapshotMeta
 class MembershipHistory:
     """The configuration before the first entry, if it is known, and that of each MEMBERSHIP entry.
 
-    b"" means unknown: the configuration of the first start is in force, which the log does not contain.
-    Invariant: all entries are above `_previous_index`, in ascending order.
+    b"" means unknown: the bootstrap configuration is in force, which the log does not contain. Invariant: all
+    entries are above `_previous_index`, in ascending order.
     """
 
     def __init__(self, previous_index: LogIndex = 0, previous: bytes = b"") -> None:
-        """Begin a log that is empty after the entry at `previous_index`, where `previous` was in force."""
+        """Start with an empty log after `previous_index`, where `previous` was in force."""
         self._previous_index = previous_index
         self._previous = previous
         self._entries: list[tuple[LogIndex, bytes]] = []
 
     def put(self, first_index: LogIndex, entries: Sequence[tuple[LogIndex, bytes]]) -> None:
-        """Replace all from `first_index` on by the MEMBERSHIP entries among newly written ones.
+        """Replace the history from `first_index` on with the newly written MEMBERSHIP `entries`.
 
         Raises ValueError if one of them is malformed: a member that starts from it would not know who votes.
         """
@@ -47,8 +47,8 @@ class MembershipHistory:
     def drop_below(self, first_index: LogIndex, previous: bytes = b"") -> bytes:
         """Forget the entries below `first_index`. Return the configuration right before it.
 
-        `previous` is what a record or a snapshot says about that configuration, or b"". Raises ValueError if
-        the log has an entry that contradicts it.
+        `previous` is that configuration according to a record or a snapshot, or b"". Raises ValueError if the
+        log has an entry that contradicts it.
         """
         dropped = [entry for entry in self._entries if entry[0] < first_index]
         known = dropped[-1][1] if dropped else b""
@@ -65,8 +65,8 @@ class MembershipHistory:
         """Replace the log up to the snapshot's index by the snapshot, or the whole log unless it has the
         snapshot's last entry (`is_held`). Return the configuration at that index.
 
-        If the snapshot's is empty, that is the last configuration that was certainly in force before. Raises
-        ValueError like `drop_below`, and if the snapshot's configuration cannot be encoded.
+        If the snapshot has no configuration, use the last one known to have been in force. Raises ValueError
+        like `drop_below`, and if the snapshot's configuration cannot be encoded.
         """
         if meta.membership != Membership():
             previous = encode_membership(meta.membership)

@@ -1,26 +1,26 @@
-"""A file system in memory that can lose power, for tests and the simulator. OsDisk is the real one.
+"""An in-memory file system that simulates power cuts, for tests and the simulator. OsDisk is the real one.
 
-Every file and every directory exists twice:
+Every file and every directory has two images:
 
 * the volatile image is what a running program sees (the page cache),
 * the durable image is what is on the platter, together with the list of changes, in order, that have not yet
   reached it (`pending`).
 
-`sync_data` moves a file's pending writes to its durable image. `sync_directory` does the same for names made,
-renamed and removed in a directory. As in POSIX, a file's content and its name are separate: a synced file in
-an unsynced directory may be gone after a crash.
+`sync_data` moves a file's pending writes to its durable image. `sync_directory` does the same for names
+created, renamed and removed in a directory. As in POSIX, a file's content and its name are separate: a synced
+file in an unsynced directory may be gone after a crash.
 
-`crash` is a power cut. Every pending write is torn into pieces, and each piece survives or not by the given
-random.Random, independently: later pieces may survive earlier ones. On request a surviving piece may also be
-garbled, like a sector that was being written when the power failed. Pending names survive or not one by one;
-a rename is atomic. `crash_keep_all` only ends the process: everything stays visible, but pending changes
-remain pending, so that a power cut soon afterwards may lose them.
+`crash` simulates a power cut. Every pending write is split into pieces, and the given random.Random decides
+independently whether each survives, so a later piece may survive while an earlier one is lost. Optionally, a
+surviving piece is garbled, like a sector that was being written when the power failed. Pending name changes
+also survive independently, but a rename is atomic. `crash_keep_all` simulates a process crash: everything
+stays visible, but pending changes remain pending, so a later power cut may still lose them.
 
 A failed sync of a file behaves as on Linux (Rebello et al., ATC 2020): the pages are marked clean, the
 program still sees its data, and no later sync will ever write it. A failed sync of a directory leaves its
 changes pending: names go through the journal, which is not marked clean piece by piece.
 
-Nothing here depends on hash order, time or object identity: the same calls give the same disk.
+The simulation is deterministic: nothing depends on hash order, time or object identity.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
 Operation: TypeAlias = Literal["write", "sync", "truncate", "open", "rename", "unlink", "read", "any"]
-"""What `fail_next` can make fail. "sync" covers files and directories, and "any" everything but "read"."""
+"""The operations that `fail_next` can fail. "sync" covers files and directories, "any" all but "read"."""
 
 _PIECE_BYTES = (4096, 512)
-"""Sizes of the pieces that a power cut leaves: a page of the page cache, or a sector of the disk."""
+"""The granularities of a torn write: a page, or a disk sector."""
 
 
 @dataclass(slots=True)
@@ -153,7 +153,7 @@ class MemoryDisk:
         self.life = 0
         """Counts crashes. A file opened before the last one is unusable."""
         self.operations = 0
-        """Counts operations that a fault of the kind "any" can hit, for tests that try each in turn."""
+        """Counts the operations that an "any" fault can hit, for tests that fail each in turn."""
         self.space_bytes = 1 << 50
         """What `free_bytes` returns. Writes do not change it."""
         self.garbled = 0
@@ -229,10 +229,8 @@ class MemoryDisk:
     # Faults
 
     def crash(self, random: random_module.Random, garble: float = 0.0) -> None:
-        """Cut the power. What was not synced survives piece by piece, as `random` decides.
-
-        `garble`: the probability that a piece which survives is not what was written.
-        """
+        """Simulate a power cut. `random` decides which unsynced pieces survive, and `garble` is the
+        probability that a surviving piece is corrupted."""
         self.life += 1
         self._faults.clear()
         # Many crashes lose all or nothing; only the probabilities in between leave partial writes.
@@ -242,7 +240,7 @@ class MemoryDisk:
         self._crash_directory(self._root, random, keep, piece_bytes)
 
     def crash_keep_all(self) -> None:
-        """End the process, not the machine: everything written stays visible, and unsynced."""
+        """Simulate a process crash: everything written stays visible, and unsynced."""
         self.life += 1
         self._faults.clear()
 
@@ -252,7 +250,7 @@ class MemoryDisk:
         """Make the next call of this kind, after `skip` others, raise OSError(code).
 
         With `path`, only calls on this file or directory count. A failed write writes nothing, and a failed
-        sync of a file loses the pending data. A crash removes faults that have not happened yet.
+        sync of a file loses the pending data. A crash removes pending faults.
         """
         self._faults.append(_Fault(operation, path, skip, code))
 
@@ -283,8 +281,7 @@ class MemoryDisk:
         directory.durable.pop(name, None)
 
     def become(self, other: MemoryDisk) -> None:
-        """Take over the content of another disk, which must not be used afterwards. Open files become
-        unusable."""
+        """Take over the content of `other`, which must not be used again. Invalidates open files."""
         self.life += 1
         self._root = other._root
 
@@ -358,7 +355,7 @@ class MemoryDisk:
                 node.volatile = bytearray(node.durable)
 
     def _crash_file(self, inode: _Inode, random: random_module.Random, keep: float, piece_bytes: int) -> None:
-        """Let each piece of each pending write reach the disk or not."""
+        """Randomly keep or drop each piece of each pending write."""
         for offset, data in inode.pending:
             if data is None:
                 if random.random() < keep:
@@ -368,19 +365,19 @@ class MemoryDisk:
             while start < len(data):
                 end = min(len(data), start + piece_bytes - (offset + start) % piece_bytes)
                 if random.random() < keep:
-                    piece = self._as_written(inode, offset + start, data[start:end], random)
+                    piece = self._maybe_garble(inode, offset + start, data[start:end], random)
                     _put(inode.durable, offset + start, piece)
                 start = end
         inode.pending.clear()
         inode.volatile = bytearray(inode.durable)
 
-    def _as_written(self, inode: _Inode, offset: int, piece: bytes, random: random_module.Random) -> bytes:
+    def _maybe_garble(self, inode: _Inode, offset: int, piece: bytes, random: random_module.Random) -> bytes:
         """Return a surviving piece as it reached the disk: possibly garbled."""
         if not self._garble or random.random() >= self._garble:
             return piece
         if inode.durable[offset : offset + len(piece)] == piece:
-            # Rewriting a sector with the same content cannot damage it (power-safe overwrite).
-            # Recovery relies on that when it writes once more what may not have been synced.
+            # Rewriting a sector with identical content cannot corrupt it (power-safe overwrite). Recovery
+            # relies on this when it rewrites data that may not have been synced.
             return piece
         self.garbled += 1
         at = random.randrange(len(piece))

@@ -1,8 +1,8 @@
 """The terms of the compacted part of the log (raft/core/term_history.py).
 
-They are written before the log is compacted, and when a snapshot replaces it. A crash leaves the terms that
-were written before. The log continues them if it still reaches back that far. If it does not, or the
-file is missing, the history is only shorter, which is safe.
+The terms are written before a compaction, and when a snapshot replaces the log. After a crash, the previously
+written terms remain, and the log extends them if it still reaches back that far. Otherwise, or if the file is
+missing, the history is merely shorter, which is safe.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TERMS_NAME: Final = "terms.json"
 
 
 class PastTerms:
-    """The file with the terms, continued by the log. Construction reads the file, and raises CorruptIdentity,
+    """The stored terms, extended from the log. Construction reads the file, and may raise CorruptIdentity,
     FormatTooNew or OSError."""
 
     def __init__(self, disk: Disk, directory: str) -> None:
@@ -28,7 +28,7 @@ class PastTerms:
         self._directory = directory
         self._lock = Lock()
         self.noted = NO_TERMS
-        self._found = NO_TERMS
+        self._cached = NO_TERMS
         """The stored terms, and those read from the log since. Cached because there may be thousands."""
         try:
             self.noted = _decode(read_json(disk, directory, TERMS_NAME))
@@ -40,13 +40,12 @@ class PastTerms:
 
     def through(self, index: LogIndex, log: LogReader) -> TermHistory:
         """Return the terms up to `index`, which must be committed. Called on the event loop's thread."""
-        if index > self._found.last_index:
-            self._found = max(self._found, self.noted).through(index, log)
-        return self._found.through(index, log)
+        if index > self._cached.last_index:
+            self._cached = max(self._cached, self.noted).through(index, log)
+        return self._cached.through(index, log)
 
     def record(self, history: TermHistory) -> None:
-        """Make `history` durable, unless a longer one already is. Blocks; any thread may call it. Raises
-        OSError."""
+        """Persist `history`, unless a longer one is stored. Blocks, and is thread-safe. Raises OSError."""
         with self._lock:
             if history.last_index > self.noted.last_index:
                 starts = [f"{index} {term} {checksum:08x}" for index, term, checksum in history.starts]

@@ -1,24 +1,22 @@
-"""Segment files of the log: their names, and how a segment is preallocated.
+"""Naming, preallocation and removal of the log's segment files.
 
-A segment is named after its generation, a number that rises by one with each segment and is never used
-again. The first is 1. `<generation>.segment.new` is being preallocated, and
-`<generation>.segment.torn-<n>` is a copy of a torn tail that recovery truncated. Neither is part of the log.
+A segment is named after its generation, a number that starts at 1, increases with each segment and is never
+reused. `<generation>.segment.new` is being preallocated, and `<generation>.segment.torn-<n>` is a copy of a
+torn tail that recovery truncated. Neither is part of the log.
 
-A segment is filled with zeros before it is used, so that a sync on the hot path has no file size and no block
-list to write. Filling 64 MiB at once
-would stall the writer, and on ext4 also the syncs of other files. So it happens in synced chunks while the
-writer is idle, under a temporary name. A segment under its final name always has all of its zeros.
+A segment is zero-filled before use, so that syncs on the hot path need not write the file size or block list.
+Filling 64 MiB at once would stall the writer, and on ext4 also the syncs of other files. So the segment is
+filled under a temporary name, in synced chunks, while the writer is idle. It is renamed only when complete.
 
-Filling doubles what the log writes, which pays only for small batches. After a segment of large ones, the
-next is allocated without being written (fallocate). It reads as zeros all the same.
+Zero-filling doubles the write volume, which pays off only for small batches. After a segment of large
+batches, the next segment is allocated with fallocate instead, and still reads as zeros.
 
 On a nearly full disk no segment is preallocated, and an unused one is removed at startup, which needs the
 space.
 
-A dropped segment is removed, and its file is not reused. Reuse would save the filling only if the old bytes
-stayed in the file, because overwriting them with zeros costs as much as a new file. But then a torn write
-could not be told from old content, unless that happened to contain a whole frame, and recovery could neither
-save nor truncate exactly what was torn.
+Dropped segments are deleted, not recycled. Recycling would help only if the old bytes stayed, since zeroing
+them costs as much as a new file. But a torn write would then be indistinguishable from old content, unless
+that happened to contain a whole frame, and recovery could not save or truncate exactly the torn bytes.
 """
 
 from __future__ import annotations
@@ -32,8 +30,8 @@ _NAME_OR_COPY = re.compile(r"([0-9a-f]{16})\.segment(\.torn-[0-9]+)?")
 _TEMPORARY_SUFFIX = ".new"
 _PIECE_BYTES = 1024 * 1024
 _ZEROS_BYTES = 64 * 1024
-"""How many zeros one call writes. Linux may keep them as one folio, and goes through all blocks of a folio at
-each later write and sync there. So larger writes would make each append cost more CPU time."""
+"""The size of each write of zeros. Linux may cache it as one folio, and walks all of a folio's blocks on each
+later write and sync, so a larger size would cost every append more CPU time."""
 SPARE_FREE_SEGMENTS = 4
 """With less free space than this many segments, none is preallocated."""
 TORN_COPIES_MAX = 16
@@ -51,15 +49,14 @@ def list_segments(disk: Disk, directory: str) -> list[int]:
 
 
 def remove_leftovers(disk: Disk, directory: str) -> None:
-    """Remove unfinished segments that nobody is filling."""
+    """Remove abandoned, partly preallocated segments."""
     for name in disk.listdir(directory):
         if name.endswith(_TEMPORARY_SUFFIX):
             disk.unlink(f"{directory}/{name}")
 
 
-def has_room_for_spare(disk: Disk, directory: str, segment_bytes: int, filled_bytes: int = 0) -> bool:
-    """Whether the disk has enough free space to preallocate a segment. `filled_bytes`:
-    what that segment has taken already."""
+def can_preallocate(disk: Disk, directory: str, segment_bytes: int, filled_bytes: int = 0) -> bool:
+    """Whether there is enough free space to preallocate a segment, of which `filled_bytes` exist."""
     return disk.free_bytes(directory) + filled_bytes >= SPARE_FREE_SEGMENTS * segment_bytes
 
 
@@ -73,7 +70,7 @@ def remove_spares(disk: Disk, directory: str) -> None:
         file = disk.open(path)
         try:
             size = file.size()
-            if has_room_for_spare(disk, directory, size) or not _is_blank(file, size):
+            if can_preallocate(disk, directory, size) or not _is_blank(file, size):
                 return
         finally:
             file.close()
@@ -81,22 +78,22 @@ def remove_spares(disk: Disk, directory: str) -> None:
 
 
 def _is_blank(file: File, size: int) -> bool:
-    """Whether there are only zeros. All are read: a damaged beginning must not make a segment look unused."""
+    """Whether the file is all zeros. Reads all of it, since a corrupt start must not make it look unused."""
     pieces = (file.read_at(_PIECE_BYTES, offset) for offset in range(0, size, _PIECE_BYTES))
     return all(piece.count(0) == len(piece) for piece in pieces)
 
 
 def remove_segments(disk: Disk, directory: str, through: int) -> int:
-    """Remove all segments up to the generation `through`, and copies of their torn ends. Return how many
-    segments there were.
+    """Remove all segments up to the generation `through`, and copies of their torn tails. Return the number
+    of segments removed.
 
-    Until the directory is synced, a power cut may bring back any of the files, in any order. So the caller
+    Until the directory is synced, a power cut may resurrect any of the files, in any order. So the caller
     must have made sure that none of them is needed.
     """
     count = 0
     matches = [_NAME_OR_COPY.fullmatch(name) for name in disk.listdir(directory)]
-    found = sorted((int(match[1], 16), match[0], match[2]) for match in matches if match)
-    for generation, name, copy_suffix in found:
+    files = sorted((int(match[1], 16), match[0], match[2]) for match in matches if match)
+    for generation, name, copy_suffix in files:
         if generation <= through:
             disk.unlink(f"{directory}/{name}")
             count += not copy_suffix
@@ -106,7 +103,7 @@ def remove_segments(disk: Disk, directory: str, through: int) -> int:
 
 
 def torn_copy_path(disk: Disk, segment: str) -> str:
-    """Return the path for the next copy of a torn end of `segment`."""
+    """Return the path for the next copy of a torn tail of `segment`."""
     for number in range(1, TORN_COPIES_MAX):
         path = f"{segment}.torn-{number}"
         if not disk.exists(path):
@@ -115,8 +112,7 @@ def torn_copy_path(disk: Disk, segment: str) -> str:
 
 
 class SegmentAllocator:
-    """Preallocates one segment. For one thread at a time, the log's writer. Every method may raise
-    OSError."""
+    """Preallocates one segment for the log writer. Not thread-safe. Every method may raise OSError."""
 
     def __init__(self, disk: Disk, directory: str, generation: int, segment_bytes: int) -> None:
         self.path = segment_path(directory, generation)
@@ -125,18 +121,18 @@ class SegmentAllocator:
         self._segment_bytes = segment_bytes
         self._file: File | None = None
         self.filled_bytes = 0
-        self._is_named = False
+        self._is_complete = False
 
     @property
     def is_ready(self) -> bool:
-        return self._is_named
+        return self._is_complete
 
     def step(self, bytes_max: int, *, writes_zeros: bool = True) -> bool:
         """Fill up to `bytes_max` more bytes and sync them. Return whether the segment is ready.
 
         Without `writes_zeros`, allocate all the rest instead, if the file system can.
         """
-        if self._is_named:
+        if self._is_complete:
             return True
         temporary = self.path + _TEMPORARY_SUFFIX
         if self._file is None:
@@ -153,8 +149,8 @@ class SegmentAllocator:
         if self.filled_bytes >= self._segment_bytes:
             self._disk.rename(temporary, self.path)
             self._disk.sync_directory(self._directory)
-            self._is_named = True
-        return self._is_named
+            self._is_complete = True
+        return self._is_complete
 
     def finish(self, piece_bytes: int, *, writes_zeros: bool = True) -> File:
         """Fill the rest and return the file, which the caller must close."""

@@ -5,16 +5,15 @@ an id, which is written to starts.json before any peer sees it. The other member
 have seen, and send it back in every handshake. A member that does not find this id in its own file was rolled
 back. It must not vote before it has caught up.
 
-    normal --another member remembers a start that is not here--> rolled back --caught up--> normal
+    normal --a peer reports an unknown start id--> rolled back --caught up--> normal
 
-An id consists of a number, one higher than that of the previous start, and 32 random bits. A member that was
-rolled back reuses numbers, so only whole ids are compared. After it has caught up, all numbers that may have
-been lost are *settled*, which means ignored from then on: a member that was offline may remember one of them
-for years, and that is then no sign of another rollback. So that its own start is above these, a member that
-learns of a rollback takes a new id at once. Otherwise, if it is a copy that has stood in for the original
-(raft/transport/copies.py), the original could ignore that id when it returns.
+A start id consists of a sequence number and 32 random bits. A rolled-back member reuses sequence numbers, so
+only whole ids are compared. Once it has caught up, all numbers that it may have lost are *settled*, that is,
+ignored: an offline peer may report one years later, which must not look like another rollback. A member that
+learns of a rollback immediately takes a new id above that range. Otherwise, if it is a copy that has stood in
+for the original (raft/transport/copies.py), the original could ignore its id on returning.
 
-What each crash leaves: an id that no peer has seen; or a member that is rolled back, and remains so.
+A crash is harmless: it leaves an id that no peer has seen, and a rolled-back member stays marked as such.
 """
 
 from __future__ import annotations
@@ -28,20 +27,20 @@ from raft.storage.json_file import read_json, write_json
 
 STARTS_NAME = "starts.json"
 STARTS_KEPT_MAX = 1024
-"""Older starts are forgotten. A peer that reports one of them proves nothing."""
+"""Older start ids are forgotten, and ignored if a peer reports them."""
 
 _RANDOM_BITS = 32
 LOST_STARTS_MAX = 1 << 16
 """An upper bound on the starts that a stale copy can have lost after the last one that a peer remembers."""
 _NUMBER_MAX = 1 << 31
-"""No start has a higher number. One that follows a corrupted id would not fit into 64 bits."""
+"""The highest valid start number. Counting on from a corrupt id could overflow 64 bits."""
 
 
-class _Content(NamedTuple):
+class _StartsState(NamedTuple):
     starts: tuple[int, ...] = ()
-    """The last starts, the newest at the end."""
+    """The most recent start ids, oldest first."""
     settled: int = 0
-    """An unknown start up to this number proves nothing."""
+    """Unknown start ids up to this number are ignored."""
     lost: int = 0
     """The highest number of a forgotten start if this member was rolled back, else 0."""
     inodes: tuple[int, ...] = ()
@@ -50,7 +49,7 @@ class _Content(NamedTuple):
     others: tuple[tuple[NodeId, int], ...] = ()
     """The last known start of each other member."""
 
-    def with_start(self, start: int) -> _Content:
+    def with_start(self, start: int) -> _StartsState:
         settled = self.settled
         if len(self.starts) >= STARTS_KEPT_MAX:
             settled = max(settled, self.starts[0] >> _RANDOM_BITS)
@@ -60,14 +59,13 @@ class _Content(NamedTuple):
 class Starts:
     """The content of starts.json."""
 
-    def __init__(self, disk: Disk, directory: str, known: _Content) -> None:
+    def __init__(self, disk: Disk, directory: str, state: _StartsState) -> None:
         self._disk = disk
         self._directory = directory
-        self._known = known
+        self._state = state
         self._inodes: tuple[int, ...] = ()
         self.is_copied = False
-        """Whether this start found different inode numbers than before, which means that the directory is a
-        copy."""
+        """Whether the inode numbers have changed, which means that the directory is a copy."""
 
     @classmethod
     def read(cls, disk: Disk, directory: str) -> Starts:
@@ -75,7 +73,7 @@ class Starts:
         try:
             content = read_json(disk, directory, STARTS_NAME)
         except FileNotFoundError:
-            return cls(disk, directory, _Content())
+            return cls(disk, directory, _StartsState())
         try:
             return cls(disk, directory, _decode(content))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -85,83 +83,83 @@ class Starts:
     @property
     def own(self) -> int:
         """The id of the current start, or 0 before `begin`."""
-        return self._known.starts[-1] if self._known.starts else 0
+        return self._state.starts[-1] if self._state.starts else 0
 
     @property
     def previous(self) -> int:
-        """The id of the start before that, or 0."""
-        return self._known.starts[-2] if len(self._known.starts) > 1 else 0
+        """The id of the previous start, or 0."""
+        return self._state.starts[-2] if len(self._state.starts) > 1 else 0
 
     @property
     def is_rolled_back(self) -> bool:
-        return self._known.lost > 0
+        return self._state.lost > 0
 
     def begin(self, random_bits: int, inodes: tuple[int, ...] = ()) -> None:
         """Persist a new start id, with 32 random bits. `inodes` are numbers that differ in every copy of the
         directory. A copy keeps `is_copied` set, also across restarts, until `trust_copy`. Blocks. Raises
         OSError."""
-        known = self._known
+        state = self._state
         self._inodes = inodes
-        self.is_copied = bool(known.inodes and inodes and known.inodes != inodes)
-        last = known.starts[-1] >> _RANDOM_BITS if known.starts else 0
-        start = max(last, known.settled) + 1 << _RANDOM_BITS | random_bits
-        known = known.with_start(start)
-        self._write(known if self.is_copied else known._replace(inodes=inodes))
+        self.is_copied = bool(state.inodes and inodes and state.inodes != inodes)
+        last = state.starts[-1] >> _RANDOM_BITS if state.starts else 0
+        start = max(last, state.settled) + 1 << _RANDOM_BITS | random_bits
+        state = state.with_start(start)
+        self._write(state if self.is_copied else state._replace(inodes=inodes))
 
     def trust_copy(self) -> None:
-        """Accept a copied directory: members that know a later start had time to say so. Blocks. Raises
+        """Accept a copied directory once peers have had time to report a later start. Blocks. Raises
         OSError."""
-        self._write(self._known._replace(inodes=self._inodes))
+        self._write(self._state._replace(inodes=self._inodes))
         self.is_copied = False
 
     def peer_remembers(self, start: int) -> bool:
         """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
         first proof that the directory was rolled back. If so, blocks to persist that. Raises OSError."""
-        known = self._known
+        state = self._state
         number = start >> _RANDOM_BITS
-        if not max(known.settled, known.lost) < number <= _NUMBER_MAX or start in known.starts:
+        if not max(state.settled, state.lost) < number <= _NUMBER_MAX or start in state.starts:
             return False
         above_lost = number + LOST_STARTS_MAX + 1 << _RANDOM_BITS | self.own % (1 << _RANDOM_BITS)
-        self._write(known._replace(lost=number).with_start(above_lost))
-        return not known.lost
+        self._write(state._replace(lost=number).with_start(above_lost))
+        return not state.lost
 
     def lost_since_start(self) -> None:
         """Record that data written since the current start was lost. Blocks. Raises OSError."""
-        if not self._known.lost:
-            self._write(self._known._replace(lost=self.own >> _RANDOM_BITS))
+        if not self._state.lost:
+            self._write(self._state._replace(lost=self.own >> _RANDOM_BITS))
 
     def caught_up(self) -> None:
         """Record that this member has caught up. Blocks. Raises OSError."""
-        known = self._known
-        if known.lost:
-            self._write(known._replace(lost=0, settled=known.lost + LOST_STARTS_MAX))
+        state = self._state
+        if state.lost:
+            self._write(state._replace(lost=0, settled=state.lost + LOST_STARTS_MAX))
 
     def last_start_of(self, node_id: NodeId) -> int:
         """Return the last known start of another member, or 0."""
-        return dict(self._known.others).get(node_id, 0)
+        return dict(self._state.others).get(node_id, 0)
 
     def remember(self, node_id: NodeId, start: int) -> None:
         """Persist the current start id of a peer. Blocks if it is new. Raises OSError."""
         if self.last_start_of(node_id) != start:
-            others = {**dict(self._known.others), node_id: start}
-            self._write(self._known._replace(others=tuple(sorted(others.items()))))
+            others = {**dict(self._state.others), node_id: start}
+            self._write(self._state._replace(others=tuple(sorted(others.items()))))
 
-    def _write(self, known: _Content) -> None:
+    def _write(self, state: _StartsState) -> None:
         content = {
-            "starts": [f"{start:x}" for start in known.starts],
-            "settled": known.settled,
-            "lost": known.lost,
-            "place": list(known.inodes),
-            "others": {f"{node_id:x}": f"{start:x}" for node_id, start in known.others},
+            "starts": [f"{start:x}" for start in state.starts],
+            "settled": state.settled,
+            "lost": state.lost,
+            "place": list(state.inodes),
+            "others": {f"{node_id:x}": f"{start:x}" for node_id, start in state.others},
         }
         write_json(self._disk, self._directory, STARTS_NAME, content)
-        self._known = known
+        self._state = state
 
 
-def _decode(content: dict[str, Any]) -> _Content:
+def _decode(content: dict[str, Any]) -> _StartsState:
     numbers = (content["settled"], content["lost"], *content["place"])
     if not all(isinstance(number, int) and number >= 0 for number in numbers):
         raise ValueError("a number is invalid")
     starts = tuple(int(start, 16) for start in content["starts"])
     others = tuple((int(node_id, 16), int(start, 16)) for node_id, start in content["others"].items())
-    return _Content(starts, content["settled"], content["lost"], tuple(content["place"]), others)
+    return _StartsState(starts, content["settled"], content["lost"], tuple(content["place"]), others)

@@ -1,7 +1,7 @@
 """Makes files durable. All syncs of this project go through `sync_file`, except LevelDB's own, and those
 of the log's compiled writer on Linux (raft/_file_writer.pyx).
 
-On macOS, fsync only hands the data to the drive, which may lose or reorder it in a power cut. F_FULLFSYNC
+On macOS, fsync only passes the data to the drive, which may lose or reorder it in a power cut. F_FULLFSYNC
 also flushes the drive's cache. LevelDB uses it there, too.
 """
 
@@ -14,13 +14,13 @@ from typing import Final
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 _UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
-"""The errors of file systems without F_FULLFSYNC, such as network shares. They get a plain fsync."""
+"""The errors from file systems without F_FULLFSYNC, such as network shares, which fall back to fsync."""
 
 
 def sync_file(descriptor: int, *, data_only: bool = False) -> None:
     """Make an open file or directory durable. With `data_only`, its timestamps may be lost, which is faster.
 
-    Raises OSError. Do not retry then: a second sync may report success for data that the first has lost.
+    Raises OSError. Never retry: a second sync may report success for data that the first has lost.
     """
     if _FULL_SYNC is not None:
         try:

@@ -1,4 +1,4 @@
-"""Locks a data directory that no member can start from, and finds out which member it belonged to."""
+"""Locks an unusable data directory, and identifies the member that it belonged to."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from raft.storage.record import Identity
 from raft.storage.starts import STARTS_NAME
 
 DAMAGE_ERRORS: Final = (CorruptLog, MissingSegment, LostDurableData, CorruptIdentity)
-"""The errors that mean corrupt or missing data. Other storage errors mean that the disk fails, that files
-were mixed up, or that a later release wrote them, and a new data directory is no remedy for that."""
+"""The errors that indicate corrupt or missing data. A new data directory does not fix the other storage
+errors: a failing disk, mixed-up files, or files from a later release."""
 
 MEMBER_FILES: Final = (
     IDENTITY_NAME,
@@ -51,10 +51,10 @@ class Owner:
 
     identity: Identity
     incarnations: Mapping[NodeId, int]
-    """The incarnations of the peers that it knows; empty if their file is damaged."""
+    """The known peer incarnations; empty if peers.json is corrupt."""
     founder_urls: tuple[str, ...] = ()
     is_damaged: bool = False
-    """Whether an inspection finds damage that prevents a start. A file that it cannot open is not damaged."""
+    """Whether inspection found corruption that prevents startup. Files that cannot be opened do not count."""
 
 
 @contextmanager
@@ -70,11 +70,11 @@ def locked(path: str) -> Iterator[None]:
 def find_owner(path: str) -> Owner | None:
     """Return the owner of a directory; None if no file names one, if the files disagree, or if it has never
     had a peer. Blocks: it reads the whole log. Raises OSError, FormatTooNew."""
-    found, disk = inspect_directory(path), ReadOnlyDisk()
-    identities = {segment.header.identity for segment in found.segments if segment.header is not None}
-    founders = found.directory.members.values() if found.directory is not None else ()
-    if found.directory is not None:
-        identities.add(found.directory.identity)
+    inspection, disk = inspect_directory(path), ReadOnlyDisk()
+    identities = {segment.header.identity for segment in inspection.segments if segment.header is not None}
+    founders = inspection.directory.members.values() if inspection.directory is not None else ()
+    if inspection.directory is not None:
+        identities.add(inspection.directory.identity)
     if len(identities) != 1 or not disk.exists(f"{path}/{PEERS_NAME}"):
         return None
     try:
@@ -85,6 +85,6 @@ def find_owner(path: str) -> Owner | None:
         identity=identities.pop(),
         incarnations=incarnations,
         founder_urls=tuple(url for member in founders for url in member.peer_urls),
-        is_damaged=found.verdict is Verdict.DAMAGED
-        and any(finding.kind == error.__name__ for finding in found.findings for error in DAMAGE_ERRORS),
+        is_damaged=inspection.verdict is Verdict.DAMAGED
+        and any(finding.kind == error.__name__ for finding in inspection.findings for error in DAMAGE_ERRORS),
     )

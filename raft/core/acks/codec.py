@@ -5,8 +5,8 @@
                | count u8, then each rule: length u8, label, length u8, value, count u8
     settings:  state u8, policy
 
-Numbers are little-endian, texts ASCII. Each value has exactly one form. All faults are ValueError: the bytes
-came from a disk or another member, and stay in the log forever.
+Numbers are little-endian, and strings are ASCII. Each value has exactly one encoding. Invalid input always
+raises ValueError: the bytes come from disk or a peer, and stay in the log forever.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from raft.core.acks.types import (
 from raft.core.types import Labels
 
 LABELS_BYTES_MAX: Final = 1 + LABELS_MAX * 2 * (1 + LABEL_CHARS_MAX)
-"""Labels of one member."""
+"""The maximum encoded size of one member's labels."""
 POLICY_BYTES_MAX: Final = 14 + RULES_MAX * (3 + 2 * LABEL_CHARS_MAX)
 
-# By their numbers on disk and on the wire: never reorder.
+# The position in each tuple is the number used on disk and on the wire: never reorder.
 _STAGES = (AckStage.PERSISTED, AckStage.APPLIED)
 _WAIT_POINTS = (WaitPoint.AFTER_APPLY, WaitPoint.BEFORE_APPLY)
 _ON_TIMEOUT = (OnTimeout.FAIL, OnTimeout.DEGRADE)
@@ -49,7 +49,7 @@ _POLICY = struct.Struct("<BBBBBIIB")
 
 
 def check_labels(labels: Labels) -> None:
-    """Raise ValueError unless a member may have these labels."""
+    """Raise ValueError unless the labels are valid, sorted and unique."""
     if len(labels) > LABELS_MAX:
         raise ValueError(f"{len(labels)} labels of one member, at most {LABELS_MAX}")
     for name, value in labels:
@@ -59,13 +59,12 @@ def check_labels(labels: Labels) -> None:
 
 
 def check_settings(ack: AckSettings) -> None:
-    """Raise ValueError for a state of a policy that is off."""
+    """Raise ValueError if the policy is off and its state is not SYNC."""
     if ack.state is not AckState.SYNC and not ack.policy.is_on:
         raise ValueError(f"an ack policy that is off, and {ack.state.value}")
 
 
 def encode_labels(labels: Labels) -> bytes:
-    """Return the bytes of one member's labels. Raises ValueError if it may not have them."""
     check_labels(labels)
     return b"".join([bytes([len(labels)]), *(_text(text) for pair in labels for text in pair)])
 
@@ -96,22 +95,22 @@ def encode_settings(ack: AckSettings) -> bytes:
 
 
 def read_labels(data: bytes, offset: int) -> tuple[Labels, int]:
-    """Return the labels at `offset`, and where they end."""
+    """Return the labels at `offset`, and their end offset."""
     count, offset = _byte(data, offset)
     if count > LABELS_MAX:
         raise ValueError(f"{count} labels of one member, at most {LABELS_MAX}")
-    found = []
+    pairs = []
     for _ in range(count):
         name, offset = _read_text(data, offset)
         value, offset = _read_text(data, offset)
-        found.append((name, value))
-    labels = tuple(found)
+        pairs.append((name, value))
+    labels = tuple(pairs)
     check_labels(labels)
     return labels, offset
 
 
 def read_settings(data: bytes, offset: int) -> tuple[AckSettings, int]:
-    """Return the settings at `offset`, and where they end."""
+    """Return the settings at `offset`, and their end offset."""
     number, offset = _byte(data, offset)
     state = _one_of(_STATES, number)
     policy, offset = _read_policy(data, offset)

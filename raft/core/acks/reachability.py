@@ -1,8 +1,8 @@
-"""Finds out which voters could meet the ack policy as the leader, for leader placement.
+"""Determines which voters could meet the ack policy as leader, for leader placement.
 
-The leader asks whom each voter reaches (raft/core/links.py) while the answer matters: when the members that
-it hears cannot meet the policy, or when it may hand over for priority or speed. If a required member is down,
-nobody reaches it, and the leader stays.
+The leader collects each voter's connectivity (raft/core/links.py) only when it matters: when its own active
+peers cannot meet the policy, or when it may transfer leadership for priority or speed. If a required member
+is down, no voter reaches it, so the leader stays.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raft.core.types import NodeId
 
 
 def survey_successors(core: Raft, view: AckView | None) -> None:
-    """Tell the core's placement who could meet the policy. Called once per tick; a leader passes its view."""
+    """Update `core.placement.meets_policy`. Called once per tick; only a leader passes a view."""
     core.links.are_wanted, core.placement.meets_policy = False, {}
     if view is None or core.leadership is None or not view.settings.policy.is_on:
         return

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 ACK_REPLICAS_MAX: Final = 255
 RULES_MAX: Final = 16
 LABELS_MAX: Final = 16
-"""Labels of one member."""
+"""The maximum number of labels per member."""
 LABEL_CHARS_MAX: Final = 63
-"""Length of a label's name, and of its value."""
+"""The maximum length of a label's name or value."""
 TIMEOUT_MS_MAX: Final = 86_400_000
 
 
@@ -132,7 +132,7 @@ class AckSettings:
 
     @property
     def refuses_commands(self) -> bool:
-        """Whether the leader takes no commands: they would be committed without what was asked for."""
+        """Whether the leader rejects commands, because they would be committed without meeting the policy."""
         policy = self.policy
         return (
             policy.is_on
@@ -147,8 +147,7 @@ NO_ACKS: Final = AckSettings()
 
 
 def check_label(label: str, value: str) -> None:
-    """Raise ValueError unless a label's name and value are short, and made of letters, digits, `-`, `_`,
-    `.`."""
+    """Raise ValueError unless name and value are short, and use only letters, digits, `-`, `_` and `.`."""
     for text in (label, value):
         if not 1 <= len(text) <= LABEL_CHARS_MAX or not all(
             c.isascii() and (c.isalnum() or c in "-_.") for c in text
