@@ -1,9 +1,9 @@
 """The cluster's ack policy (semi-sync), as the coordinator sees it.
 
-The coordinator's writes do not wait for the policy. What leaves the cluster does: the response to a request
-(`coordinator.api.acks`), and the calls to participants (`coordinator.execution.runner`). Both first pass an
-*ack barrier*, which waits until the policy is met for everything that this node has applied. So it makes no
-difference whether a request wrote something itself, or is a retry that found the write of another node.
+The coordinator's writes do not wait for the policy, but their external effects do: responses to requests
+(`coordinator.api.acks`) and calls to participants (`coordinator.execution.runner`). Both first pass an *ack
+barrier*, which waits until the policy is met for everything that this node has applied. The barrier therefore
+also covers a retry that only found another node's write.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import NamedTuple, TypeAlias
 
 
 class Verdict(StrEnum):
-    """How an ack barrier has ended."""
+    """The result of an ack barrier."""
 
     MET = "met"
     DEGRADED = "degraded"
-    """A majority has the writes, and the policy has fallen back to that."""
+    """A majority has the writes, and the policy has degraded to majority acknowledgement."""
     UNMET = "unmet"
     """A majority has the writes, but the policy requires more."""
     UNKNOWN = "unknown"
-    """The leader has changed, so nobody counted the acknowledgements. Another barrier will tell."""
+    """The leader changed, so the acknowledgements were not counted. Retry the barrier."""
 
 
 class Ack(NamedTuple):
@@ -30,17 +30,16 @@ class Ack(NamedTuple):
     acked: int = 0
     """The members besides the leader that are known to have the writes."""
     needed: int = 0
-    """How many are required, not counting the rules on labels."""
+    """The number required, not counting label rules."""
     state: str = "sync"
-    """The state of the policy."""
     detail: str = ""
-    """What is missing, for people."""
+    """A human-readable description of the unmet requirement."""
     is_before_apply: bool = False
     """Whether the policy's wait point is `before_apply`."""
 
     @property
     def allows_success(self) -> bool:
-        """Whether a client may be told that its request has succeeded."""
+        """Whether the request may be reported as successful."""
         return self.verdict in (Verdict.MET, Verdict.DEGRADED)
 
     @property

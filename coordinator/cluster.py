@@ -1,7 +1,7 @@
-"""The Raft cluster as one node sees it, for operators.
+"""One node's view of the Raft cluster, for operators.
 
-The coordinator knows the store only as keys and values. So whoever runs it supplies this view, as an
-`Observer`. It needs no majority: it is what an operator looks at when there is none.
+The coordinator sees the store only as keys and values, so the host process supplies this view through an
+`Observer`. The view needs no quorum, because operators use it to diagnose quorum loss.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ class Member:
     name: str
     role: Literal["leader", "voter", "learner"]
     is_reachable: bool | None
-    """Whether it answers the leader. Without a leader's report: whether this node is connected to it. None
-    for a member of etcd that this process does not ask."""
+    """Whether the member responds to the leader or, without a leader's report, is connected to this node.
+    None for an etcd member that this process does not query."""
     lag_entries: int | None = None
     """How many entries of the leader's log it lacks; None without a leader's report."""
     problems: Sequence[str] = ()
-    """What this node knows to be wrong with it, such as the error of the last attempt to connect."""
+    """Known problems with the member, such as the last connection error."""
     labels: Mapping[str, str] = field(default_factory=dict)
     coordinator_urls: Sequence[str] = ()
     """Where it serves the API and the web page."""
@@ -41,11 +41,11 @@ class AckPolicy:
     is_satisfiable: bool | None
     """Whether the reachable members are enough to meet it; None without a leader's report."""
     is_met: bool | None = None
-    """Whether a write that began now would meet it in time; None if that is unknown."""
+    """Whether a write started now would meet the policy in time; None if unknown."""
     blocked_by: Sequence[str] = ()
-    """The members that keep it from being met."""
+    """The members that block the policy."""
     reason: str = ""
-    """What is wrong with them."""
+    """Why those members block the policy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +62,8 @@ class Fault:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
     node: str
-    """The member whose view this is. With etcd, the name of the coordinator's process, which is no member."""
+    """The member whose view this is. With etcd, the name of the coordinator process, which is not a
+    member."""
     leader: str | None
     term: int
     commit_index: int
@@ -73,8 +74,8 @@ class Cluster:
     """The policy that force-new-cluster has suspended, as flags of `quorumlog ack set`."""
     faults: Sequence[Fault] = ()
     store: Literal["quorumlog", "etcd"] = "quorumlog"
-    """Whose members these are. With etcd, all of this is what they have told the process directly."""
+    """The store that these members belong to. For etcd, the view is built from the members' own reports."""
 
 
 Observer: TypeAlias = Callable[[], Awaitable[Cluster]]
-"""Returns the current view within about a second, also without a majority."""
+"""Returns the current view within about a second, even without a quorum."""

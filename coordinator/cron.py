@@ -82,7 +82,7 @@ def parse(text: str, zone: str) -> Times:
             _check_term(term, name)
     try:
         parsed = CronSim(" ".join(fields), _EPOCH)
-    except CronSimError:  # each field is valid, so none of the months has such a day
+    except CronSimError:  # each field is valid, so no selected month has such a day
         raise ValueError(f"{text!r} matches no date") from None
     return _Cron(frozenset(parsed.minutes), frozenset(parsed.hours), " ".join(fields[2:]), time_zone)
 
@@ -144,7 +144,6 @@ class _Cron:
     minutes: frozenset[int]
     hours: frozenset[int]
     dates: str
-    """The last three fields."""
     zone: ZoneInfo
 
     def after(self, unix_s: int) -> int:
@@ -154,25 +153,25 @@ class _Cron:
         return next(at for day in self._days(unix_s, reverse=True) for at in reversed(day) if at <= unix_s)
 
     def _days(self, unix_s: int, *, reverse: bool) -> Iterator[Sequence[int]]:
-        """Yield the times of each matching day. Going forward, begin with yesterday: if the clocks skipped
-        its last hour, the times of that hour are due today."""
+        """Yield the times of each matching day. Going forward, start with yesterday: if daylight saving time
+        skipped its last hour, that hour's runs are due today."""
         today = datetime.combine(datetime.fromtimestamp(unix_s, self.zone).date(), time())
         start = today + timedelta(1 if reverse else -2)  # exclusive
         for midnight in CronSim(f"0 0 {self.dates}", start, reverse=reverse):
             yield _times_of(self, midnight.date())
 
 
-@lru_cache(maxsize=64)  # what is due every minute has 1,440 times a day
+@lru_cache(maxsize=64)  # a per-minute schedule has 1,440 times a day
 def _times_of(cron: _Cron, day: date) -> Sequence[int]:
     clocks = (time(hour, minute) for hour in cron.hours for minute in cron.minutes)
     naive = (datetime.combine(day, clock) for clock in clocks)
     if len(cron.hours) < 24:
         return sorted({int(at.replace(tzinfo=cron.zone).timestamp()) for at in naive})
-    return sorted({*_real(naive, cron.zone)})
+    return sorted({*_occurrences(naive, cron.zone)})
 
 
-def _real(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
-    """Yield when the clocks of a zone show these times: never, once or twice."""
+def _occurrences(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
+    """Yield the Unix times at which these local times occur in a zone: zero, one or two each."""
     for at in times:
         for fold in (0, 1):
             unix_s = int(at.replace(tzinfo=zone, fold=fold).timestamp())

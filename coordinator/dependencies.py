@@ -1,4 +1,4 @@
-"""The dependencies of a node's coordinator: its store, its clocks, and its client for participants."""
+"""A node's coordinator dependencies: its store, clocks and participant client."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ class Dependencies:
     metrics: Metrics = field(default_factory=Metrics)
     ack_barrier: AckBarrier = no_policy
     heartbeat_timeout_s: float = HEARTBEAT_TIMEOUT_S
-    """After how long without a heartbeat this node fences another executor."""
+    """The heartbeat timeout after which this node fences another executor."""
     delete_range: DeleteRange | None = None
-    """Only for a store that refuses the coordinator's writes while it is full."""
+    """Set only for a store that rejects the coordinator's writes when it is full."""
     id_retention_s: int = ID_RETENTION_S
     """How long the id and the outcome of a transaction are remembered after it has been removed."""
 
@@ -55,7 +55,7 @@ class Dependencies:
             await self.kv.catch_up()
 
     def finish(self, transaction: Transaction) -> None:
-        """Record that a transaction has finished now, and what is left of its work if it has failed."""
+        """Record a transaction's finish time and, if it failed, its remaining effects."""
         if transaction.status is Status.FAILED:
             transaction.effects = effects_of(transaction)
         transaction.finished_unix_ms = self.unix_ms()

@@ -1,4 +1,4 @@
-"""The reasons why the coordinator does not carry out a request."""
+"""The errors with which the coordinator rejects requests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorumlog._protocol.errors import Replaced as Replaced
 
 
 class Denied(CoordinatorError):
-    """The caller has no right to this request. The audit log records it."""
+    """The caller is not authorized. The audit log records the request."""
 
 
 class Unauthenticated(Denied):
@@ -21,7 +21,7 @@ class Unauthenticated(Denied):
 
 
 class NoTokenFile(Unauthenticated):
-    """The store would refuse the client, and this node has no tokens by which it could admit it."""
+    """The store would reject the client, and this node has no tokens to authenticate it with."""
 
 
 class Forbidden(Denied):
@@ -29,7 +29,7 @@ class Forbidden(Denied):
 
 
 class AlreadyDecided(Conflict):
-    """The transaction was decided otherwise. Carries its outcome."""
+    """The request contradicts an earlier decision. Carries the transaction's outcome."""
 
     def __init__(self, text: str, outcome: TransactionOutcome) -> None:
         super().__init__(text)
@@ -37,7 +37,8 @@ class AlreadyDecided(Conflict):
 
 
 class UndecidedAttempt(CoordinatorError):
-    """A message is prepared with the same fingerprint and other payloads, which may be those that commit."""
+    """A message with the same fingerprint but different payloads is prepared, and that attempt may still
+    commit."""
 
     is_retryable = True
 
@@ -59,7 +60,7 @@ class TooNew(CoordinatorError):
 
 
 class IncompatibleNode(CoordinatorError):
-    """Another coordinator on this store runs a release that is too far from this one."""
+    """Another coordinator on this store runs an incompatible release."""
 
     is_retryable = True
 
@@ -73,7 +74,7 @@ class PolicyUnmet(CoordinatorError):
 
 
 class Unreadable(CoordinatorError):
-    """A record that the request needs is damaged. An operator must repair or delete it."""
+    """A record that the request needs is corrupt. An operator must repair or delete it."""
 
     def __init__(self, key: str, problem: str, revision: int) -> None:
         super().__init__(
@@ -93,5 +94,5 @@ class Unavailable(CoordinatorError):
 
 
 class StoreUnavailable(Unavailable):
-    """The store did not answer this node in time, as when it has no leader. Another node may fare better, so
-    the client's connection is ended: a load balancer chooses a node only for a new one."""
+    """The store did not respond in time, for example because it has no leader. The client's connection is
+    closed, so that a load balancer can route the retry to another node."""

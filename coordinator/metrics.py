@@ -13,13 +13,11 @@ from typing import Final
 from coordinator.transaction import Result, Status, Transaction
 
 BOUNDS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 600, 3600)
-"""Most transactions take milliseconds; those that wait for a participant, up to hours."""
+"""Most transactions take milliseconds, but those that wait for a participant can take hours."""
 FINAL: Final = tuple(status for status in Status if status.is_final)
 
 
 class Histogram:
-    """A histogram of the durations of transactions."""
-
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
         """The count of each bucket of `BOUNDS_S`, not cumulative. The last is the overflow bucket."""

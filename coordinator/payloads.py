@@ -28,10 +28,11 @@ from quorumlog._protocol.payloads import Payload
 MARK: Final = "$result"
 
 RESULTS_BYTES_MAX: Final = 4 << 20
-"""The limit for all results in one payload, which may repeat them: 64 responses of the largest size."""
+"""The limit on the total size of the results substituted into one payload, repeats included: 64 responses of
+the maximum size."""
 
 _REFERENCE: Final = re.compile(r'\{\s*"\$result"\s*:\s*("(?:[^"\\]|\\.)*")\s*\}')
-"""In JSON only a whole object looks like this: inside of a string the quotes would be escaped."""
+"""In JSON this matches only a whole object, because quotes inside a string would be escaped."""
 
 
 class MissingResult(ValueError):
@@ -82,7 +83,7 @@ def _referenced_branches(transaction: Transaction) -> set[str]:
 
 
 def has_reference(payload: Payload) -> bool:
-    """Return whether a payload refers to a result, for transactions that pass them on."""
+    """Return whether a payload contains a `$result` reference."""
     return next(_references(payload), None) is not None
 
 

@@ -16,37 +16,39 @@ from raft.release import OUTDATED, RELEASE, why_incompatible
 logger = logging.getLogger(__name__)
 
 UNNUMBERED_FORMAT: Final = 6
-"""The format of journals that `raft.release.UNNUMBERED` names. A process that names a lower one is older."""
+"""The journal format of the release `raft.release.UNNUMBERED`. A process that reports a lower format is
+older."""
 ALIVE_S: Final = 3.0
 """An executor counts as alive for this long after a heartbeat. While there is work, it sends one every
 0.4 s."""
 LOG_INTERVAL_S: Final = 10.0
-"""A worker that is refused tries again several times a second, and there may be many."""
+"""A rejected worker retries several times a second, and there may be many such workers."""
 
 
 def why_refused(worker: str, release: int, journal_format: int) -> str | None:
-    """Return why a worker is too far from this release; None if it is not. 0 is a number that it does not
-    name. One that names neither is served, since the protocol requires neither."""
+    """Return why a worker is incompatible with this release, or None. 0 means that the worker did not report
+    that number. A worker that reports neither is accepted, since both are optional."""
     return why_incompatible(worker, release or (OUTDATED if 0 < journal_format < UNNUMBERED_FORMAT else 0))
 
 
 class Releases:
-    """Refuses incompatible workers, and new work while an incompatible executor is alive.
+    """Rejects incompatible workers, and rejects new work while an incompatible executor is alive.
 
-    The members of a cluster refuse each other in their handshake. But coordinators on etcd have none, and
-    know each other only by their heartbeats.
+    Cluster members reject each other in their handshake, but coordinators on etcd have no handshake and see
+    each other only through heartbeats.
     """
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self._has_caught_up = asyncio.Event()
-        """Until then, heartbeats may come from the replay of a log, and their senders be long gone."""
+        """Until this is set, heartbeats may be replayed from the log, and their senders may be long gone."""
         self._incompatible: dict[int, tuple[int, float]] = {}
         """By the number of an executor: its release, and when its last heartbeat arrived."""
         self._next_log_s = -inf
 
     def check_worker(self, worker: str, release: int, journal_format: int) -> None:
-        """Raise BadRequest if a worker must get no lease. `worker` describes it for people."""
+        """Raise BadRequest if a worker must not get a lease. `worker` is a description for the
+        error message."""
         if why := why_refused(worker, release, journal_format):
             text = f"{why}. It gets no workflows: install quorumlog-client 0.{RELEASE} there, and restart it"
             self._log(text)
@@ -60,12 +62,11 @@ class Releases:
                 self._has_caught_up.set()
 
     async def wait_for_heartbeats(self) -> None:
-        """Wait until every executor that is alive has been heard."""
+        """Wait until every live executor has had time to send a heartbeat."""
         await self._has_caught_up.wait()
         await asyncio.sleep(ALIVE_S)
 
     def receive(self, executor: int, heartbeat: Mapping[str, Any]) -> None:
-        """Note a heartbeat that has just arrived."""
         release = heartbeat.get("release") or (
             OUTDATED if heartbeat.get("format", 0) < UNNUMBERED_FORMAT else 0
         )

@@ -1,7 +1,7 @@
-"""Which services' transactions, workflows and schedules a caller may reach.
+"""Token scopes: which services' transactions, workflows and schedules a caller may access.
 
-A transaction belongs to one service, or to none. That is stored with it when it is created, and never
-changes. So the result of a check stays true, provided that the transaction existed when it was checked.
+A transaction belongs to at most one service, which is set at creation and never changes. The result of a
+check therefore stays valid, provided that the transaction existed when it was checked.
 """
 
 from __future__ import annotations
@@ -18,26 +18,28 @@ SERVICE_CHARACTERS_MAX: Final = NAME_CHARACTERS_MAX
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What a token is bound to."""
+    """The service binding of a token."""
 
     service: str = ""
-    """The service to which its new transactions belong; "" if it is not bound, and reaches everything."""
+    """The service that owns the token's new transactions; "" for an unbound token, which can access
+    everything."""
     joins: frozenset[str] = frozenset()
-    """Other services in whose transactions it may take part, with a branch or a child workflow."""
+    """Other services whose transactions the token may join, with a branch or a child workflow."""
     reaches_unowned: bool = False
-    """Whether it also reaches the transactions that belong to no service."""
+    """Whether the token may also access transactions that belong to no service."""
 
     def reaches(self, service: str) -> bool:
-        """Return whether it reaches what belongs to `service`, which is "" for none."""
+        """Return whether the token may access the resources of `service` ("" for unowned resources)."""
         return self.service in ("", service) or (self.reaches_unowned and not service)
 
     def check(self, transaction: Transaction) -> None:
-        """Raise Forbidden unless it reaches a transaction. The error reveals only that the id is in use."""
+        """Raise Forbidden unless the token may access a transaction. The error reveals only that the id
+        exists."""
         if not self.reaches(transaction.service):
             raise Forbidden(f"transaction {transaction.gid} does not belong to the service {self.service}")
 
     def check_join(self, transaction: Transaction) -> None:
-        """Raise Forbidden unless it may take part in a transaction."""
+        """Raise Forbidden unless the token may join a transaction."""
         if not self.reaches(transaction.service) and transaction.service not in self.joins:
             raise Forbidden(
                 f"transaction {transaction.gid} does not belong to the service {self.service}. To take part"

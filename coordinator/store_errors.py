@@ -1,4 +1,4 @@
-"""Translates errors of the store into those that the coordinator's callers get."""
+"""Translates store errors into coordinator errors."""
 
 from __future__ import annotations
 

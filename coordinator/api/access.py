@@ -1,5 +1,5 @@
-"""Access control: a request needs a bearer token with its route's role. If no tokens are configured, the
-API is as open as the store that has its records, and no more."""
+"""Access control: a request needs a bearer token with its route's role. Without configured tokens, the API is
+exactly as open as the store that holds its records."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from quorumlog._text.words import unquoted
 _HOST: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](:\d*)?|(?P<name>[^:\[\]]+)(:\d*)?")
 
 StoreRequirement: TypeAlias = Callable[[bool], str | None]
-"""Takes `Request.is_tls`. Returns what the store requires and such a client has not shown, as in "a login";
-None if there is nothing."""
+"""Takes `Request.is_tls`. Returns the credential that the store requires and the client has not presented,
+such as "a login", or None."""
 
 logger = logging.getLogger(__name__)
 
@@ -41,8 +41,6 @@ _BINDING: Final = re.compile(r"\bservice\s*=", re.IGNORECASE)
 
 
 class Role(StrEnum):
-    """What a token allows."""
-
     SUBMIT = "submit"
     """Run transactions."""
     READ = "read"
@@ -62,27 +60,26 @@ class Token:
     digest: bytes
     roles: frozenset[Role]
     name: str
-    """The owner, whom the timeline of a transaction names after an intervention."""
+    """The owner's name, which a transaction's timeline records for each intervention."""
     scope: Scope = UNBOUND
 
 
 class Access:
-    """Authenticates and authorizes a request before its body is read."""
-
     def __init__(
         self, tokens: Sequence[Token], names: Iterable[str], store_requires: StoreRequirement | None = None
     ) -> None:
-        """Set up the checks. Without `tokens`, a client may do everything, unless the store requires more of
-        it. Later changes of `tokens` take effect, but never open the API. `names` are additional host names
-        of this server."""
+        """Without `tokens`, a client may do anything, unless the store requires credentials. Later changes to
+        `tokens` take effect, but never open the API. `names` are additional host names of this server."""
         self._tokens = tokens
         self._needs_token = bool(tokens)
         self._store_requires = None if tokens else store_requires
-        self._is_own = lru_cache(maxsize=64)(partial(_is_own, frozenset(name.lower() for name in names)))
+        self._is_own_host = lru_cache(maxsize=64)(
+            partial(_is_own_host, frozenset(name.lower() for name in names))
+        )
 
     def admit(self, request: Request, role: Role | None) -> str:
-        """Set the `caller` and the `scope` of a request, and return the former. Raises Unauthenticated,
-        Forbidden. With the role None everybody is admitted."""
+        """Set a request's `caller` and `scope`, and return the caller. A `role` of None admits everyone.
+        Raises Unauthenticated, Forbidden."""
         headers = request.headers
         token = self._token_of(request) if self._needs_token else None
         if token is not None:
@@ -91,7 +88,7 @@ class Access:
             # This is a call from a coordinator. A transaction that used the API as its participant could
             # bypass the role check, and could start transactions forever.
             raise Forbidden("a transaction may not call a coordinator")
-        if role in (Role.SUBMIT, Role.OPERATE) and _is_of_other_site(request):
+        if role in (Role.SUBMIT, Role.OPERATE) and _is_cross_site(request):
             # Cross-site request forgery: any web page can make a visitor's browser send requests here, with
             # the rights of this machine or user. The page cannot read the responses, but they take effect.
             raise Forbidden("a page of another site may not change anything here")
@@ -99,13 +96,13 @@ class Access:
             self.check_store(request)
         if self._needs_token:
             _check_role(token, role)
-        elif request.is_tls or self._is_own(headers.get("host", "")):
+        elif request.is_tls or self._is_own_host(headers.get("host", "")):
             request.caller = request.remote or "this machine"
         else:
-            # A page can give its own host name the address 127.0.0.1 (DNS rebinding). The browser then
-            # treats this server as the site of the page, which may read all answers. The name in this
-            # header reveals that. If tokens are required it does not matter: the page has none.
-            # Nor does it with TLS: the certificate is not valid for the page's name.
+            # DNS rebinding: a page can resolve its own host name to 127.0.0.1. The browser then treats this
+            # server as same-origin, and the page can read all responses. The Host header exposes the attack.
+            # Tokens also prevent it, since the page has none, and so does TLS, since the certificate does not
+            # match the page's name.
             raise Forbidden("the Host header has neither an address nor a name that this server was given")
         return request.caller
 
@@ -115,7 +112,7 @@ class Access:
         return self._store_requires is not None
 
     def check_store(self, request: Request) -> None:
-        """Raise NoTokenFile if admitting a request would make this port more open than the store."""
+        """Raise NoTokenFile if admitting a request would make this port more permissive than the store."""
         if self._store_requires and (required := self._store_requires(request.is_tls)):
             raise NoTokenFile(
                 f"the store requires {required}, so the coordinator requires a token, but this node has "
@@ -124,11 +121,11 @@ class Access:
 
     def _token_of(self, request: Request) -> Token | None:
         digest = sha256(_bearer_token(request.headers.get("authorization", ""))).digest()
-        found = None
+        matched = None
         for token in self._tokens:  # compare all of them, so that timing reveals nothing
             if compare_digest(token.digest, digest):
-                found = token
-        return found
+                matched = token
+        return matched
 
 
 def _check_role(token: Token | None, role: Role | None) -> None:
@@ -140,12 +137,12 @@ def _check_role(token: Token | None, role: Role | None) -> None:
         raise Forbidden(f"the token of {token.name} lacks the role {role}")
 
 
-def _is_own(names: frozenset[str], host: str) -> bool:
-    """Return whether a Host header has an address, or one of the names of this server."""
-    found = _HOST.fullmatch(host)
-    if found is None:
+def _is_own_host(names: frozenset[str], host: str) -> bool:
+    """Return whether a Host header is an IP address or one of this server's names."""
+    match = _HOST.fullmatch(host)
+    if match is None:
         return not host  # browsers always send it
-    name = (found["ipv6"] or found["name"]).lower().removesuffix(".")
+    name = (match["ipv6"] or match["name"]).lower().removesuffix(".")
     return name == "localhost" or name in names or _is_address(name)
 
 
@@ -158,10 +155,10 @@ def _is_address(text: str) -> bool:
 
 
 def _bearer_token(authorization: str) -> bytes:
-    """Return the token of a request; b"" if it has none. Quotes are stripped, as in the file.
+    """Return a request's token, or b"". Quotes are stripped, as in the token file.
 
-    DTM's clients cannot send tokens. But most accept an address like `http://any:TOKEN@host:port`, which
-    HTTP libraries turn into a user name and a password.
+    DTM's clients cannot send bearer tokens, but most accept an address like `http://any:TOKEN@host:port`,
+    which HTTP libraries convert to basic authentication.
     """
     scheme, _, value = authorization.partition(" ")
     token = ""
@@ -173,7 +170,7 @@ def _bearer_token(authorization: str) -> bytes:
     return unquoted(token).encode("utf-8", "surrogateescape")
 
 
-def _is_of_other_site(request: Request) -> bool:
+def _is_cross_site(request: Request) -> bool:
     site = request.headers.get("sec-fetch-site")
     if site is not None:
         return site not in ("same-origin", "none")
@@ -182,11 +179,11 @@ def _is_of_other_site(request: Request) -> bool:
 
 
 def read_tokens(path: Path) -> list[Token]:
-    """Return the tokens in a file, of which there is at least one. Raises ValueError, OSError.
+    """Read a token file, which must contain at least one token. Raises ValueError, OSError.
 
         TOKEN ROLE[,ROLE...][,service=SERVICE[,join=SERVICE...][,unowned]] [NAME]
 
-    The binding to a service stands among the roles, where a misspelling is an error. In the name it would be
+    The service binding goes among the roles, where a misspelling is an error. As part of the name it would be
     ignored, and the token would grant too much.
     """
     if path.stat().st_mode & stat.S_IROTH:
@@ -225,11 +222,11 @@ def _parse_lines(lines: Iterable[str], path: str) -> Iterator[Token]:
 def _parse_token(secret: str, rest: str, default_name: str) -> Token:
     if len(secret) < TOKEN_CHARACTERS_MIN:
         raise ValueError(f"a token has at least {TOKEN_CHARACTERS_MIN} characters")
-    found = _RIGHTS.fullmatch(rest)
-    if found is None:
+    match = _RIGHTS.fullmatch(rest)
+    if match is None:
         raise ValueError(_USAGE)
-    roles, scope = _parse_rights(word.strip(" \t\"'") for word in found["rights"].split(","))
-    name = unquoted(found["name"] or "")
+    roles, scope = _parse_rights(word.strip(" \t\"'") for word in match["rights"].split(","))
+    name = unquoted(match["name"] or "")
     if name.partition(" ")[0].lower() in set(Role) - roles and Role.OPERATE not in roles:
         # `submit read` means both roles. Taking `read` as the name would silently drop that role.
         raise ValueError("put a comma between roles, and no role at the beginning of a name")
@@ -250,18 +247,18 @@ def _parse_rights(words: Iterable[str]) -> tuple[frozenset[Role], Scope]:
             roles.add(Role(word.lower()))
         else:
             raise ValueError(_USAGE)
-    own, joins = services["service"], services["join"]
+    bindings, joins = services["service"], services["join"]
     if not roles:
         raise ValueError(_USAGE)
-    if len(own) > 1:
+    if len(bindings) > 1:
         raise ValueError("a token can be bound to only one service")
-    if not own and (joins or reaches_unowned):
+    if not bindings and (joins or reaches_unowned):
         raise ValueError("join and unowned need service=SERVICE")
-    return frozenset(roles), Scope("".join(own), frozenset(joins), reaches_unowned)
+    return frozenset(roles), Scope("".join(bindings), frozenset(joins), reaches_unowned)
 
 
 def _service_name(text: str) -> str:
-    """A space or a comma in the name is percent-encoded."""
+    """Parse a service name, in which spaces and commas are percent-encoded."""
     name = unquote(text.strip("\"'"))
     if not 0 < len(name) <= SERVICE_CHARACTERS_MAX or not name.isprintable():
         raise ValueError(f"the name of a service has 1 to {SERVICE_CHARACTERS_MAX} printable characters")

@@ -1,6 +1,6 @@
-"""Holds responses back until the ack policy is met, and reports it in them (`coordinator.acks`).
+"""Delays responses until the ack policy is met, and adds the verdict to them (`coordinator.acks`).
 
-This applies to every route that can change something, also to a new one, unless it is listed here.
+This applies to every mutating route that is not explicitly exempted here.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ _WITHOUT_BARRIER: Final = frozenset(
     (
         "/api/dtmsvr/newGid",  # stores nothing
         *("/v1/workflows/journals", "/v1/workflows/last_restore"),  # likewise
-        *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),  # these only bring hints
-        JSON_RPC,  # has its errors in the body, and passes the barrier itself
+        *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),  # these return only hints
+        JSON_RPC,  # reports errors in the body, and passes the barrier itself
     )
 )
 _WORKER_BATCH: Final = "/v1/workflows/batch"
-"""The route of workers. A response lets the worker execute steps, so it fails only if the ack policy blocks
-calls to participants too. The response to a batch carries the verdict on the workflows that it starts."""
+"""The workers' route. Its response lets a worker execute steps, so it fails only if the ack policy also
+blocks calls to participants. The response carries the verdict for the workflows that the batch starts."""
 _MET: Final = {Verdict.MET: "yes", Verdict.DEGRADED: "no", Verdict.UNMET: "no", Verdict.UNKNOWN: "unknown"}
 
 
 def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
-    """Return a route whose responses wait for the ack policy, if it can change something."""
+    """Make a mutating route's responses wait for the ack policy."""
     if route.role in (None, Role.READ) or route.path in _WITHOUT_BARRIER:
         return route
     handler, is_of_workers = route.handler, route.path == _WORKER_BATCH
@@ -40,7 +40,7 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
     async def handle(request: Request) -> Response:
         try:
             response = await handler(request)
-        except (Ongoing, AlreadyDecided, UndecidedAttempt) as error:  # only these tell a transaction's state
+        except (Ongoing, AlreadyDecided, UndecidedAttempt) as error:  # only these reveal transaction state
             request.failure, response = error, answer_error(error, request)
         ack = await barrier()
         if ack is None:
@@ -55,9 +55,9 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
 
 
 async def unmet(ack: Ack, request: Request) -> CoordinatorError:
-    """Return the error for a request that is stored on too few members, after withdrawing it if possible.
+    """Return the error for an under-replicated request, after withdrawing the request if possible.
 
-    A prepare that stayed would time out during the outage, and its id could never be used again.
+    A prepare left in place would time out during the outage, and its id could never be reused.
     """
     can_write = ack.verdict is Verdict.UNMET and not ack.is_before_apply
     if can_write and request.withdraw and await request.withdraw():
@@ -66,14 +66,14 @@ async def unmet(ack: Ack, request: Request) -> CoordinatorError:
 
 
 def describe(ack: Ack | None) -> dict[str, object]:
-    """Return the field of a response which says that the policy was not met; nothing if it was."""
+    """Return the response field that reports an unmet policy; empty if the policy was met."""
     if ack is None or ack.verdict is Verdict.MET:
         return {}
     return {"ack": {"verdict": ack.verdict, "detail": ack.detail}}
 
 
 def headers(ack: Ack) -> dict[str, str]:
-    """Return the same names and values as the trailers of a write to the store have."""
+    """Return the ack headers, which match the trailers of a write to the store."""
     return {
         "quorumlog-ack-met": _MET[ack.verdict],
         "quorumlog-acked": str(ack.acked),

@@ -1,6 +1,6 @@
-"""The audit log: refused requests and the actions of operators, each with the name of its token.
+"""The audit log of rejected requests and operator actions, each with its token's name.
 
-It has neither tokens, nor URLs of participants, nor payloads.
+It never contains tokens, participant URLs or payloads.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from quorumlog._text.printable import printable
 logger = logging.getLogger("quorumlog.audit")
 
 REFUSALS_MAX: Final = 20
-"""How many refusals with the same token and status are logged in an interval. The rest are only counted. All
-requests without a valid token share one such limit, so they cannot hide the refusals of a known token."""
+"""The limit on logged rejections per token, status and interval. The rest are only counted. All requests
+without a valid token share one limit, so they cannot crowd out the rejections of a known token."""
 INTERVAL_S: Final = 60.0
 TEXT_CHARACTERS_MAX: Final = 300
 _SUBJECTS: Final = ("topic", "step", "event", "message", "dry_run", "reason")
 """The parameters of an operator's request that are logged."""
 _SELECTORS: Final = ("id", "tag", "status", "type", "service", "function", "since", "until")
-"""The logged parameters that select transactions. A purge leaves no timeline that could say who has asked for
-it."""
+"""The logged parameters that select transactions. A purge deletes the timeline, so only this log records who
+requested it."""
 
 
 class AuditLog:

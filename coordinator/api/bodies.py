@@ -1,9 +1,8 @@
-"""Parses the requests of DTM's clients into transactions and branches, or says what is wrong with them.
+"""Parses and validates the requests of DTM's clients, producing transactions and branches.
 
-Clients in six languages fill in the same fields, each in its own way. Some send null for unused fields, or
-add fields of their own; these are ignored, with a warning if they look misspelt (`spelling`). Anything that
-would change the outcome of a transaction is refused before anything is stored, with a message that names the
-field.
+Clients in six languages encode the same fields differently. Null values and unknown fields are ignored, with
+a warning if a field looks misspelt (`lint`). Any mistake that would change the outcome of a transaction is
+rejected before anything is stored, with a message that names the field.
 """
 
 from __future__ import annotations
@@ -38,12 +37,13 @@ STEPS_MAX: Final = 1_000
 URL_CHARACTERS_MAX: Final = 2_048
 HEADERS_MAX: Final = 64
 REQUEST_TIMEOUT_S_MAX: Final = 3_600
-"""A new executor waits for the request timeout before it retries a call whose outcome is unknown."""
+"""Bounded because a new executor waits for the request timeout before retrying a call with an unknown
+outcome."""
 SECONDS_MAX: Final = 10 * 366 * 86_400
 """Ten years. Anything longer was probably meant as milliseconds."""
 CACHED_STEPS_MAX: Final = 16
 CACHED_BYTES_MAX: Final = 4_096
-"""Longer or larger lists of steps are parsed every time, which keeps the cache within a few megabytes."""
+"""Longer or larger step lists are not cached, which keeps the cache within a few megabytes."""
 
 CheckUrl: TypeAlias = Callable[[str], object]
 """A function that raises ValueError if the coordinator may not call a URL."""
@@ -90,7 +90,7 @@ def read_model(body: Fields) -> str:
 
 
 def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
-    """Return the transaction, as prepared and without times. The coordinator sets both."""
+    """Parse a transaction. Its status is PREPARED and its times are 0, until the coordinator sets them."""
     model = read_model(body)
     custom_data = body.text("custom_data")
     custom = _NO_CUSTOM_DATA
@@ -130,10 +130,10 @@ def read_branch(body: Fields, model: str, check_url: CheckUrl) -> Branch:
         raise BadRequest("branch_id must be 1 to 64 letters, digits, dots, hyphens and underscores")
     call = {"gid": body.text("gid"), "trans_type": model, "branch_id": branch_id}
     forward, back = TWO_PHASE[model]
-    # A branch of XA has one URL for both.
+    # An XA branch uses one URL for both operations.
     names = {op: "url" if model == "xa" else op for op in (back, forward)}
     urls = {op: read_url(body, name, check_url, call | {"op": op}) for op, name in names.items()}
-    if model == "xa" and not urls[forward]:  # its database would hold the locks forever
+    if model == "xa" and not urls[forward]:  # otherwise its database would hold the locks forever
         raise BadRequest("url is missing: the coordinator calls it to commit or roll back the branch")
     return Branch(branch_id, urls, _payload(body.get("data"), body.path("data"), urls.values()))
 
@@ -162,9 +162,9 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     payloads = body.items("payloads")
     if payloads and len(payloads) != len(steps):
         raise BadRequest(f"payloads: there are {len(payloads)} for {len(steps)} steps")
-    found = _cached_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
+    parsed_steps = _cached_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
     branches = []
-    for position, (branch_id, urls, check_back, is_check) in enumerate(found):
+    for position, (branch_id, urls, check_back, is_check) in enumerate(parsed_steps):
         where = f"payloads[{position}]" if payloads else f"steps[{position}].data"
         value = payloads[position] if payloads else _step(steps, position).get("data")
         payload = _payload(value, where, urls.values())
@@ -175,8 +175,8 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
 
 
 def _cached_steps(steps: list[object], model: str, check_url: CheckUrl) -> Sequence[_Step]:
-    """Parse steps through a cache, since a service sends the same steps again and again. Return nothing if
-    the steps cannot be cached or are invalid; the caller then uses `_read_steps`."""
+    """Parse steps through a cache, since services send the same steps repeatedly. Return an empty sequence if
+    the steps are uncacheable or invalid; the caller then uses `_read_steps`."""
     if len(steps) > CACHED_STEPS_MAX:
         return ()
     try:
@@ -202,25 +202,29 @@ def _steps_in(text: bytes, model: str) -> tuple[Sequence[_Step], Sequence[str]]:
 
 def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: CheckUrl) -> Sequence[_Step]:
     model = call["trans_type"]
-    found: list[_Step] = []
+    parsed: list[_Step] = []
     for position in range(len(steps)):
         fields = _step(steps, position)
         ops, names = _ops_of(fields, model), fields.names
-        known = {*ops, "data", "check_back"}
-        if not names <= known:  # a misspelt `compensate` would silently drop the compensation
-            raise BadRequest(f"steps[{position}]: {min(names - known)} is not one of {', '.join(ops)}")
-        if found and "then" in found[-1].urls and "then" not in ops:
+        allowed_fields = {*ops, "data", "check_back"}
+        if not names <= allowed_fields:  # a misspelt `compensate` would silently drop the compensation
+            raise BadRequest(
+                f"steps[{position}]: {min(names - allowed_fields)} is not one of {', '.join(ops)}"
+            )
+        if parsed and "then" in parsed[-1].urls and "then" not in ops:
             raise BadRequest(f"steps[{position}] comes after a step with `then`, and these follow all others")
         branch_id = f"{position + 1:02d}"
-        own = {**call, "branch_id": branch_id}
+        call_params = {**call, "branch_id": branch_id}
         if model == "msg" and fields.text("action").startswith(TOPIC_SCHEME):
             urls = {"action": fields.text("action")}
         else:
-            urls = {op: read_url(fields, op, check_url, own | {"op": op}) for op in ops}
+            urls = {op: read_url(fields, op, check_url, call_params | {"op": op}) for op in ops}
             if "check" in urls:
                 urls = {"compensate": "", "action": urls["check"]}
-        found.append(_Step(branch_id, urls, read_url(fields, "check_back", check_url, own), "check" in ops))
-    return found
+        parsed.append(
+            _Step(branch_id, urls, read_url(fields, "check_back", check_url, call_params), "check" in ops)
+        )
+    return parsed
 
 
 def _step(steps: Sequence[object], position: int) -> Fields:
@@ -309,7 +313,7 @@ def _headers(body: Fields) -> Mapping[str, str]:
 
 
 def check_new_message(message: Transaction) -> None:
-    """Raise BadRequest if a message has no steps. Only the submit of a prepared one may omit them."""
+    """Raise BadRequest if a message has no steps. Only a prepared message's submit may omit them."""
     if not message.branches:
         raise BadRequest("steps is missing: a message needs at least one")
 

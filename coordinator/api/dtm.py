@@ -62,31 +62,31 @@ from quorumlog._protocol.trace_context import read_trace
 BASE: Final = "/api/dtmsvr"
 
 WAIT_S: Final = 4.0
-"""How long a response waits for the end of a transaction, which is less than the timeouts of clients. Over
-gRPC and for DTM's Java client, the wait is renewed as long as the transaction advances."""
+"""How long a response waits for a transaction to finish; shorter than the client timeouts. Over gRPC and for
+DTM's Java client, the wait is extended while the transaction makes progress."""
 JAVA_FIELD: Final = "subType"
 """Only DTM's Java client sends this field. It raises the same exception for 425 as for a rollback."""
 JAVA_WAIT_S: Final = 50.0
 """DTM's Java client times out after 60 s. After a response with Retry-After, it repeats its request four
 times."""
 WAITS_MAX: Final = 5_000
-"""The most responses that wait at one node. A further one says at once that its transaction is still
-running."""
+"""The limit on waiting responses per node. Beyond it, a request immediately reports that its transaction is
+still running."""
 WAIT_SHARE: Final = 0.8
 """The share of a shorter `request_timeout` that a response may take. The Go client also uses that setting as
 its own timeout."""
 ERROR_CHARACTERS_MAX: Final = 100
-"""How much of a failing participant's response to quote. Some respond with a whole page."""
+"""How much of a failing participant's response to quote. Some return a whole HTML page."""
 
 
 Operation: TypeAlias = Callable[[Fields, Request], Awaitable[dict[str, Any]]]
-"""Carries out a request with these parameters, and returns further fields of the response."""
+"""Executes a request with these parameters, and returns additional response fields."""
 
 _STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}
 
-_NO_JSON: Final = -32700
-_NO_REQUEST: Final = -32600
-_NO_METHOD: Final = -32601
+_PARSE_ERROR: Final = -32700
+_INVALID_REQUEST: Final = -32600
+_METHOD_NOT_FOUND: Final = -32601
 _OTHER_ERROR: Final = -32603
 _JSON_RPC_CODES: Final = {409: -32901, 425: -32902}
 """Codes for errors that have their own status in DTM's HTTP API."""
@@ -107,7 +107,7 @@ class Transactions:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # which makes a system call
+        return asyncio.get_running_loop()  # cached, because this makes a system call
 
     def routes(self) -> list[Route]:
         aliases: dict[str, Operation] = {
@@ -179,8 +179,8 @@ class Transactions:
         return {}
 
     async def _complete(self, transaction: Transaction, request: Request) -> None:
-        """Add the digest and the trace context of the request, and expand the topics of a message to their
-        subscribers. If that is impossible or needless and the message is stored, leave its steps out."""
+        """Add the request's digest and trace context, and expand a message's topics to their subscribers. If
+        the message is already stored and expansion is impossible or unnecessary, omit its steps."""
         transaction.digest, transaction.trace = digest(transaction), read_trace(request.headers)
         branches = transaction.branches
         if transaction.model != "msg" or (branches and not any(map(bodies.names_topic, branches))):
@@ -219,32 +219,32 @@ class Transactions:
             left_s, wait_limit = 0.0, None
         self._waits += 1
         try:
-            found = await self._outcome(transaction.gid, left_s, wait_limit)
+            outcome = await self._outcome(transaction.gid, left_s, wait_limit)
         finally:
             self._waits -= 1
-        if found.status is Status.FAILED:
-            reason = found.rollback_reason or "the transaction was rolled back"
-            raise RolledBack(reason, found._replace(rollback_reason=reason))
-        if not found.has_succeeded:
+        if outcome.status is Status.FAILED:
+            reason = outcome.rollback_reason or "the transaction was rolled back"
+            raise RolledBack(reason, outcome._replace(rollback_reason=reason))
+        if not outcome.has_succeeded:
             last_error = await self._last_error(transaction)
-            raise Ongoing(f"the transaction is still running: it is {found.status}{last_error}")
+            raise Ongoing(f"the transaction is still running: it is {outcome.status}{last_error}")
 
     async def _outcome(self, gid: str, wait_s: float, wait_limit: WaitLimit | None) -> TransactionOutcome:
-        """Return the outcome of a transaction, or its state after `wait_s`. While `wait_limit` lasts, go on
-        waiting as long as the transaction advances."""
+        """Return a transaction's outcome, or its state after `wait_s`. Keep waiting while the transaction
+        makes progress, until `wait_limit` expires."""
         coordinator = self._coordinator
         if wait_limit is None:
             return await coordinator.wait(gid, wait_s)
         async with wait_limit.cancel_scope():
-            found = await coordinator.wait(gid, wait_s)
-            while not found.is_decided and await coordinator.is_advancing(gid):
-                found = await coordinator.wait(gid, WAIT_S)
-            if found.is_decided:
-                return found
+            outcome = await coordinator.wait(gid, wait_s)
+            while not outcome.is_decided and await coordinator.is_advancing(gid):
+                outcome = await coordinator.wait(gid, WAIT_S)
+            if outcome.is_decided:
+                return outcome
         return await coordinator.wait(gid, 0)
 
     async def _last_error(self, transaction: Transaction) -> str:
-        """Describe the latest attempt as the end of a sentence, if it failed; otherwise return ""."""
+        """Return a sentence suffix that describes the latest attempt if it failed; otherwise ""."""
         timeline = await self._coordinator.timeline(transaction.gid)
         if not timeline or timeline[-1].result in (Result.DONE, Result.REFUSED, Result.ONGOING):
             return ""
@@ -321,7 +321,6 @@ class DtmWorkflows:
         )
 
     def _read(self, body: Fields) -> Transaction:
-        """Return a new workflow."""
         if body.text("trans_type") != "workflow":
             raise BadRequest("trans_type must be workflow")
         gid, custom_data = bodies.read_gid(body), body.text("custom_data")
@@ -386,18 +385,18 @@ class JsonRpc:
         try:
             call = bodies.read_body(request)
         except BadRequest as error:
-            return _rpc_error("", _NO_JSON, str(error))
+            return _rpc_error("", _PARSE_ERROR, str(error))
         try:
             call_id, method = call.text("id"), call.text("method")
             if not call_id or call.text("jsonrpc") != "2.0":
                 raise BadRequest('jsonrpc must be "2.0", and id a string that is not empty')
             params = Fields(call.mapping("params"), "params")
         except BadRequest as error:
-            return _rpc_error("", _NO_REQUEST, str(error))
+            return _rpc_error("", _INVALID_REQUEST, str(error))
         if method == "newGid":
             return _rpc_result(call_id, {"gid": new_gid()})
         if method not in self._operations:
-            return _rpc_error(call_id, _NO_METHOD, f"there is no method {method!r}")
+            return _rpc_error(call_id, _METHOD_NOT_FOUND, f"there is no method {method!r}")
         try:
             return await self._carry_out(call_id, self._operations[method], params, request)
         except CoordinatorError as error:

@@ -25,9 +25,9 @@ from quorumlog._text.words import plain
 
 PAGE_MAX: Final = 1_000
 TIME_MAX: Final = 10**15
-"""In ms since 1970: some 30,000 years."""
+"""Unix time in milliseconds: about 30,000 years."""
 DISTANT_S: Final = 105
-"""DTM's `resetCronTime` skips what is due sooner than this: three times its default timeout."""
+"""DTM's `resetCronTime` skips transactions due sooner than this, which is three times its default timeout."""
 
 TOPIC_CHARACTERS_MAX: Final = 128
 REMARK_CHARACTERS_MAX: Final = 1_024
@@ -115,7 +115,7 @@ class Admin:
         return SUCCESS
 
     async def reset_cron_time(self, request: Request) -> Response:
-        """Retry now the transactions that are in a long backoff. This is meant for the end of an outage."""
+        """Immediately retry the transactions that are in a long backoff. Intended for use after an outage."""
         params = Params(request)
         limit = params.limit(100, PAGE_MAX)
         latest = time.time_ns() // 1_000_000 + params.number("timeout", DISTANT_S, largest=TIME_MAX) * 1000

@@ -1,11 +1,11 @@
 """DTM's API over gRPC: the service `dtmgimp.Dtm`.
 
-Each call becomes the corresponding request of the HTTP API. So it passes the same validation, roles, audit
-log and ack policy, and is carried out even if its client leaves. The HTTP status is mapped to a gRPC
-status, and the response headers become trailers.
+Each call is translated into the equivalent HTTP request, so it gets the same validation, roles, audit log and
+ack policy, and completes even if its client disconnects. The HTTP status is mapped to a gRPC status, and the
+response headers become trailers.
 
-A gRPC client keeps one connection for its whole life. So a node whose store does not answer sends the client
-away, and its load balancer chooses another.
+A gRPC client keeps one connection for its lifetime. A node whose store is unresponsive therefore tells the
+client to reconnect, so that the load balancer can choose another node.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ logger = logging.getLogger(__name__)
 
 SERVICE: Final = "dtmgimp.Dtm"
 CALLS_MAX: Final = CONNECTIONS_MAX
-"""Calls in progress, including those whose clients have left. Over HTTP, each would take a connection."""
+"""The limit on calls in flight, including those whose clients disconnected. Over HTTP, each would hold a
+connection."""
 
 _APPLIED: Final = "quorumlog-applied"
 _FINGERPRINT: Final = "quorumlog-fingerprint"
@@ -63,8 +64,8 @@ _CODES: Final = {
     429: "RESOURCE_EXHAUSTED",
     503: "UNAVAILABLE",
 }
-"""By HTTP status. DTM's clients take ABORTED for "failed" and FAILED_PRECONDITION for "still running", so
-nothing else may have these. A 409 is ABORTED only if the transaction has failed (`_fail`)."""
+"""gRPC codes by HTTP status. DTM's clients read ABORTED as "failed" and FAILED_PRECONDITION as "still
+running", so no other error may use them. A 409 is ABORTED only if the transaction has failed (`_fail`)."""
 
 
 # --- requests -----------------------------------------------------------------------------------------------
@@ -170,7 +171,7 @@ _METHODS: Final = {
 
 
 class GrpcServer:
-    """Adds gRPC to the ports of the HTTP server. Call this object to get the protocol for a connection."""
+    """Adds gRPC to the HTTP server's ports. The instance is an asyncio protocol factory."""
 
     def __init__(self, http: Server) -> None:
         self._http = http
@@ -262,7 +263,7 @@ class GrpcServer:
             return await handler(request)
         except CoordinatorError as error:
             request.failure = error
-            if isinstance(error, StoreUnavailable):  # also if the call's deadline has passed meanwhile
+            if isinstance(error, StoreUnavailable):  # even if the call's deadline has passed
                 ngrpc.send_away(context)
         except Exception:
             logger.exception("internal error while handling %s %s", request.method, request.path)
@@ -275,7 +276,7 @@ class GrpcServer:
 
 
 def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
-    """Set the headers of a request, and what is known of its client."""
+    """Copy the call's metadata and peer information into the request."""
     headers: dict[str, str] = {}
     repeated = []
     for name, value in context.invocation_metadata() or ():
@@ -291,7 +292,7 @@ def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
 async def _fail(
     context: ngrpc.ServerContext, error: CoordinatorError, trailers: Mapping[str, str]
 ) -> NoReturn:
-    """End a call with the status of an error. Its trailers have what a program would read in the JSON."""
+    """Abort a call with an error's status. The trailers carry the error's machine-readable fields."""
     code = _CODES.get(status_of(error), "INTERNAL")
     facts: dict[str, str] = {_APPLIED: error.applied}
     if isinstance(error, IdTaken):

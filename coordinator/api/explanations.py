@@ -1,7 +1,6 @@
-"""Explains a transaction to people: its status, what comes next, who has to act, and what to do.
+"""Explains a transaction to operators: its status, what comes next, who has to act, and what to do.
 
-This is the only place that decides these. The web page and `quorumlog tx` present the result, which is the
-`Explanation` of the OpenAPI file.
+The web page and `quorumlog tx` only display the result, which is the OpenAPI schema `Explanation`.
 """
 
 from __future__ import annotations
@@ -38,16 +37,16 @@ _ROLLED_BACK: Final = {
 }
 
 COMPENSATIONS: Final = ("compensate", "cancel", "rollback")
-"""The operations that roll a step back. All others go forward."""
+"""The rollback operations. All other operations are forward operations."""
 
 SKIPPED: Final = "skipped"
 DONE_BY_HAND: Final = "done by hand"
 SKIPPED_OR_DONE: Final = "skipped or done by hand"
-"""Only the timeline tells the two apart for some operations, and it does not keep all entries."""
+"""For some operations only the timeline distinguishes the two, and it does not keep every entry."""
 
 _REPAIRS: Final = {"skip": SKIPPED, "done": DONE_BY_HAND}
 _FIRST_PHASE: Final = {"tcc": "reserved", "xa": "prepared, with its locks"}
-"""What a branch has done before the decision."""
+"""The state of a branch before the decision."""
 
 
 class Next(NamedTuple):
@@ -60,16 +59,16 @@ class Next(NamedTuple):
 class Advice(NamedTuple):
     who_acts: str
     what_to_do: str = ""
-    """Empty if there is nothing to do, or if the reason for attention says it."""
+    """Empty if no action is needed, or if the reason for attention already describes it."""
 
 
 class Situation(NamedTuple):
-    """A transaction, and what the coordinator knows about it beyond its state."""
+    """A transaction, with the coordinator's runtime information about it."""
 
     transaction: Transaction
     attention: str
     participant: Participant | None
-    """The one for which it waits."""
+    """The participant that the transaction is waiting for."""
     location: Location | None
     obstacle: str | None
     now: int
@@ -85,7 +84,7 @@ class Situation(NamedTuple):
 
 
 def obstacle(state: State) -> str | None:
-    """Return what blocks all transactions; None if nothing does."""
+    """Return the condition that blocks all transactions, or None."""
     if state.is_paused:
         return "the coordinator is paused after a restore, until `quorumlog tx resume`"
     if not state.executor[0] and state.unfinished:
@@ -97,7 +96,7 @@ def obstacle(state: State) -> str | None:
 
 
 def progress(situation: Situation, steps: Sequence[Step]) -> str:
-    """Say how far a transaction has got. `steps` are the relevant ones."""
+    """Describe a transaction's progress. `steps` comes from `relevant_steps`."""
     transaction, states = situation.transaction, Counter(step.state for step in steps)
     if transaction.is_stopped:
         return "an operator stopped it, and its completed steps were not compensated"
@@ -115,11 +114,11 @@ def progress(situation: Situation, steps: Sequence[Step]) -> str:
 def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
     transaction, location = situation.transaction, situation.location
     is_rollback = transaction.status is Status.ABORTING
-    own = [step for step in steps if step.is_rollback == is_rollback and step.state != SKIPPED]
-    own = [step for step in own if step.key.op not in (*_FOLLOW_UPS, "msg")]
-    done = sum(step.call.status is CallStatus.SUCCEED for step in own)
+    counted_steps = [step for step in steps if step.is_rollback == is_rollback and step.state != SKIPPED]
+    counted_steps = [step for step in counted_steps if step.key.op not in (*_FOLLOW_UPS, "msg")]
+    done = sum(step.call.status is CallStatus.SUCCEED for step in counted_steps)
     if is_rollback:
-        undone = f"{done} of {len(own)} steps undone"
+        undone = f"{done} of {len(counted_steps)} steps undone"
         return f"being rolled back, {undone}" if situation.attention else undone
     if transaction.model == "workflow":  # its number of steps is not known in advance
         state = f"{location.state}, " if location and location.state is not RunState.RUNNING else ""
@@ -128,11 +127,11 @@ def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
         return "begun, and not decided yet"
     if transaction.is_decided:
         return "decided, and follow-up calls are in progress"
-    return f"{done} of {len(own)} steps done"
+    return f"{done} of {len(counted_steps)} steps done"
 
 
 def committed(transaction: Transaction) -> str | None:
-    """Describe the work that a rollback or a stop leaves; None if there was neither."""
+    """Describe the work that remains after a rollback or stop; None if neither happened."""
     if transaction.status not in (Status.ABORTING, Status.FAILED):
         return None
     if transaction.may_be_committed:
@@ -141,7 +140,7 @@ def committed(transaction: Transaction) -> str | None:
 
 
 def failing_call(transaction: Transaction, calls: Sequence[CallKey]) -> CallKey | None:
-    """Return the one of `calls` that has failed most often in a row; None if none is failing."""
+    """Return the call with the most consecutive failures; None if no call is failing."""
     failing = [key for key in calls if transaction.call(key).failures]
     return max(failing, key=lambda key: transaction.call(key).failures, default=None)
 
@@ -162,14 +161,15 @@ def why_no_rollback(situation: Situation) -> str | None:
 
 
 def awaited_calls(transaction: Transaction, at: int) -> Sequence[CallKey]:
-    """Return the calls for which a transaction waits at this time, unless one is answered before."""
+    """Return the calls that a transaction will be waiting for at time `at`, assuming no response arrives
+    first."""
     if transaction.status.is_final:
         return ()
     return MODELS[transaction.model].next_calls(_advanced(transaction, at), at)
 
 
 def next_attempts(situation: Situation, awaited: Sequence[CallKey]) -> dict[CallKey, int]:
-    """Return when each awaited call is made, unless it is in flight, or a timeout comes first."""
+    """Return the next attempt time of each awaited call, except calls in flight or preempted by a timeout."""
     transaction, timeout = situation.transaction, _timeout(situation)
     calls = {key: transaction.call(key) for key in awaited}
     return {
@@ -178,7 +178,8 @@ def next_attempts(situation: Situation, awaited: Sequence[CallKey]) -> dict[Call
 
 
 def _advanced(transaction: Transaction, at: int) -> Transaction:
-    """Return a copy as the executor would see it. What is stored may be older than a timeout."""
+    """Return a copy advanced to `at`, as the executor would see it. The stored state may predate a
+    timeout."""
     calls = {key: call if call.has_run else copy(call) for key, call in transaction.calls.items()}
     later = replace(transaction, calls=calls)
     MODELS[later.model].advance(later, at)
@@ -186,7 +187,7 @@ def _advanced(transaction: Transaction, at: int) -> Transaction:
 
 
 def _timeout(situation: Situation) -> int:
-    """Return when the passing of time will roll a transaction back; NEVER if it will not."""
+    """Return when a transaction will time out and roll back, or NEVER."""
     transaction = situation.transaction
     deadline = MODELS[transaction.model].deadline(transaction, situation.now)
     if deadline is None or deadline <= situation.now or transaction.status is Status.ABORTING:
@@ -227,7 +228,7 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
 def _next_without_call(situation: Situation) -> Next:
     transaction = situation.transaction
     deadline = situation.unix_ms(MODELS[transaction.model].deadline(transaction, situation.now) or 0)
-    if transaction.model == "workflow":  # it uses a DTM client, since ours would have a location
+    if transaction.model == "workflow":  # run by a DTM client, since our workflows have a location
         return Next("runs in its service" + (", which is called back" if deadline else ""), deadline)
     if transaction.status is Status.PREPARED:
         otherwise = "asks it" if transaction.model == "msg" else "times out"
@@ -349,7 +350,7 @@ class Step(NamedTuple):
 
 
 def all_steps(transaction: Transaction, timeline: Sequence[Attempt]) -> list[Step]:
-    """Return the calls that go forward, and then the pending_compensations, beginning with the last."""
+    """Return the forward calls, followed by the compensations in reverse order."""
     repairs = {entry.op for entry in timeline if not entry.branch_id}
     keys = [CallKey(branch.branch_id, op) for branch in transaction.branches for op in branch.urls]
     ordered = [
@@ -374,7 +375,7 @@ def _step_state(transaction: Transaction, key: CallKey, repairs: set[str]) -> st
     call = transaction.call(key)
     if call.status is CallStatus.SUCCEED:
         recorded = (state for how, state in _REPAIRS.items() if f"{how} {key}" in repairs)
-        return next(recorded, "") or _how_ended(transaction, key)
+        return next(recorded, "") or _completed_state(transaction, key)
     if call.status is CallStatus.FAILED and call.last_result is Result.REFUSED:
         return "refused"
     if call.is_running and not transaction.status.is_final:
@@ -388,8 +389,8 @@ def _step_state(transaction: Transaction, key: CallKey, repairs: set[str]) -> st
     return f"{result}, {call.failures} in a row" if call.failures else str(result)
 
 
-def _how_ended(transaction: Transaction, key: CallKey) -> str:
-    """Return the state of a call that counts as done, from the traces that an operator's repair leaves."""
+def _completed_state(transaction: Transaction, key: CallKey) -> str:
+    """Return the state of a completed call, inferring whether an operator repaired it."""
     call = transaction.call(key)
     if call.has_run:
         return "done"
@@ -398,14 +399,13 @@ def _how_ended(transaction: Transaction, key: CallKey) -> str:
     if key.op == "action":
         undo = transaction.call(CallKey(key.branch_id, "compensate"))
         return SKIPPED if undo.ended_unix_ms == call.ended_unix_ms and not undo.has_run else DONE_BY_HAND
-    if call.last_result is Result.REFUSED:  # a barrier has found that the id was used before
+    if call.last_result is Result.REFUSED:  # a barrier detected id reuse
         return "refused"
     return SKIPPED if key.op in COMPENSATIONS else SKIPPED_OR_DONE
 
 
 def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:
-    """Omit the calls that were not made and, as things stand, never will be, and the empty compensation of a
-    step that has none."""
+    """Omit calls that were not made and are not expected to be, and empty compensations."""
     is_rollback = transaction.status in (Status.ABORTING, Status.FAILED) and transaction.model != "msg"
     needed = left_standing(transaction, steps)
     branches = {step.key.branch_id for step, _ in needed}
@@ -425,7 +425,7 @@ def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step
 
 
 def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[tuple[Step, str]]:
-    """Yield the steps that would stay uncompensated if the transaction ended now, with what each has done."""
+    """Yield the steps that would stay uncompensated if the transaction ended now, each with its state."""
     ended: Mapping[str, Step] = {
         step.key.branch_id: step
         for step in steps

@@ -1,4 +1,4 @@
-"""Parses received JSON, also from bytes in the encodings in which people save files."""
+"""Parses JSON from strings, or from bytes in common file encodings."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ STEPS_MAX: Final = 1_000
 LISTED_MAX: Final = 100
 """The most waits, children, and unreceived events and messages in a response."""
 VALUE_CHARACTERS_MAX: Final = 2_000
-"""Values in a list of steps are truncated to this. With 1,000 steps, whole results could have 400 MB."""
+"""Values in a step list are truncated to this length. 1,000 full results could take 400 MB."""
 _TIME_MS_MAX: Final = 253_402_300_799_000
 """The end of the year 9999."""
 _FRAME: Final = re.compile(r'^[ |]*File "[^"\n]*", line [0-9]+, in \S+$', re.MULTILINE)
@@ -50,24 +50,26 @@ class HistoryRoutes:
         transaction = await self._coordinator.get(gid)
         if transaction is None or transaction.model != "workflow":
             raise NotFound(f"there is no workflow {gid}")
-        found = await inspect(self._coordinator.workflows, transaction)
-        steps = [step for step in found.history.steps if step_id in ("", step.key.branch_id, str(step.key))]
-        steps = steps or [step for step in found.history.steps if redact(step.name) == step_id][-1:]
+        inspection = await inspect(self._coordinator.workflows, transaction)
+        steps = [
+            step for step in inspection.history.steps if step_id in ("", step.key.branch_id, str(step.key))
+        ]
+        steps = steps or [step for step in inspection.history.steps if redact(step.name) == step_id][-1:]
         if step_id and not steps:
             raise NotFound(f"workflow {gid} has no step {step_id}")
         offset = params.number("offset", max(len(steps) - limit, 0), largest=10**9)
-        view, location = _View(found), self._coordinator.location(transaction)
-        children = found.history.children
+        view, location = _View(inspection), self._coordinator.location(transaction)
+        children = inspection.history.children
         running = [child for child in children if self._coordinator.workflows.index.find(child)]
         return answer(
             {
                 **view.head(location),
                 "waits": [*islice(view.waits(location, running), LISTED_MAX)],
-                "parent": await self._link(found.parent, request.scope) if found.parent else None,
+                "parent": await self._link(inspection.parent, request.scope) if inspection.parent else None,
                 "children": [await self._link(child, request.scope) for child in children[-LISTED_MAX:]],
                 "children_total": len(children),
-                "unreceived": [*map(view.delivery, found.history.unreceived[:LISTED_MAX])],
-                "unreceived_total": len(found.history.unreceived),
+                "unreceived": [*map(view.delivery, inspection.history.unreceived[:LISTED_MAX])],
+                "unreceived_total": len(inspection.history.unreceived),
                 "steps": [view.step(step, in_full=bool(step_id)) for step in steps[offset : offset + limit]],
                 "steps_offset": offset,
                 "steps_total": len(steps),
@@ -75,7 +77,7 @@ class HistoryRoutes:
         )
 
     async def _link(self, gid: str, scope: Scope) -> Json:
-        """Describe a parent or a child. One outside the token's scope shows only its id."""
+        """Describe a parent or child. If it is outside the token's scope, reveal only its id."""
         other = await peek(self._coordinator.workflows, gid)
         if other is None or not scope.reaches(other.service):
             return {"gid": gid, "function": None, "status": None, "shown_status": None}

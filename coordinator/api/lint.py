@@ -1,9 +1,8 @@
-"""Finds probable mistakes in valid requests, and checks a request without a coordinator.
+"""Finds probable mistakes in valid requests, and validates a request offline.
 
-Warns of misspelt fields in a request, which would otherwise be ignored silently.
-
-An unknown field is no error: DTM's clients send some of their own, and so may later releases of ours. So only
-one that resembles a known field gets a warning. A correct request costs a comparison of two sets.
+Unknown fields are not errors: DTM's clients send extra fields, and later releases of our library may too.
+Only a field that resembles a known one gets a warning, since a misspelling would otherwise be ignored
+silently. For a correct request, this costs one set comparison.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from quorumlog._protocol.headers import size_problem
 UNKNOWN_MAX: Final = 16
 """How many unknown fields of an object are examined. Each takes about 0.1 ms the first time."""
 NAME_CHARACTERS_MAX: Final = 32
-"""A longer name resembles none of ours."""
+"""A longer name cannot resemble a known field."""
 CACHED_CHARACTERS_MAX: Final = 1_024
 """A longer `custom_data` is parsed every time, which keeps the cache small."""
 SIMILARITY_MIN: Final = 0.75
@@ -40,8 +39,8 @@ SIMILARITY_MIN: Final = 0.75
 
 
 def lint(request: bytes) -> list[str]:
-    """Return the error and the warnings that the submit of a new transaction would get, by the same checks.
-    What depends on a cluster is left out: its allow list, its topics, and the ids that are taken."""
+    """Return the error and warnings that submitting this request would produce. Checks that need a cluster
+    (the allow list, topics and id conflicts) are skipped."""
     if len(request) > bodies.REQUEST_BYTES_MAX:
         return [f"a request may have {bodies.REQUEST_BYTES_MAX} bytes, and this one has more"]
     misspelt = []
@@ -85,14 +84,14 @@ def late_refusals(body: Fields, options: Options) -> list[str]:
         return []
     steps = [Fields(step, f"steps[{position}]") for position, step in enumerate(body.items("steps"))]
     steps = [step for step in steps if not step.text("then")]
-    if not any(map(_stays_done, steps)):
+    if not any(map(_lacks_compensation, steps)):
         return []
     orders = options.orders if options.concurrent else sequential(len(steps))
     warnings = []
     for position, before in enumerate(steps_before(orders, len(steps))):
         # Step 0 is the lowest bit.
         others = (1 << len(steps)) - 1 & ~before & ~(1 << position)
-        if others and _stays_done(steps[position]):
+        if others and _lacks_compensation(steps[position]):
             other = steps[(others & -others).bit_length() - 1]
             warnings.append(
                 f"{steps[position].path('action')} has no compensate, and would stay done if"
@@ -102,7 +101,7 @@ def late_refusals(body: Fields, options: Options) -> list[str]:
     return warnings
 
 
-def _stays_done(step: Fields) -> bool:
+def _lacks_compensation(step: Fields) -> bool:
     return bool(step.text("action")) and not step.text("compensate")
 
 
@@ -118,7 +117,7 @@ DTM_FIELDS: Final = _names(
 )
 """The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
 _IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id")
-"""What DTM's clients also send. These get no warning, and are not suggested."""
+"""Other fields that DTM's clients send. They are neither warned about nor suggested."""
 _CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
 _CALL: Final = _names("service process function arguments at_once per_minute")
 _START: Final = _CALL | _names(
@@ -140,8 +139,8 @@ FIELDS: Final[Mapping[str, frozenset[str]]] = {
     "/v1/workflows/message": _DELIVERY | _names("name message_id"),
     "/v1/workflows/cancel": _DELIVERY,
 }
-"""By path, for the requests that people write and that have optional fields. Only our library speaks the
-protocol of workers."""
+"""The known fields by path, for hand-written requests that have optional fields. The worker protocol is
+omitted, because only our library uses it."""
 
 
 def misspelt_fields(body: Fields, known: frozenset[str] = DTM_FIELDS) -> list[str]:
@@ -156,7 +155,7 @@ def misspelt_fields(body: Fields, known: frozenset[str] = DTM_FIELDS) -> list[st
 def _in_custom_data(text: str) -> tuple[str, ...]:
     try:
         return tuple(_warnings(Fields(parse_object(text, "custom_data"), "custom_data"), _CUSTOM_DATA))
-    except BadRequest:  # that of TCC and XA may be any text
+    except BadRequest:  # TCC and XA allow arbitrary text in custom_data
         return ()
 
 
@@ -180,7 +179,7 @@ def _likely_field(name: str, known: frozenset[str]) -> str | None:
 
 
 def with_spelling_check(route: Route) -> Route:
-    """Return a route that names misspelt fields: in the `warnings` of its response, or in its error."""
+    """Wrap a route to report misspelt fields, in the response's `warnings` or in its error."""
     known, handler = FIELDS.get(route.path), route.handler
     if known is None:
         return route

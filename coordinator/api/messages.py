@@ -17,8 +17,8 @@ from ngrpc.http_server.messages import Response as Response
 
 
 class WaitLimit:
-    """Limits how long a request may wait for a result: for `limit_s` if that is given, and until `end` is
-    called, because its client has left or the server stops."""
+    """Limits how long a request may wait for a result. The wait ends after `limit_s`, if set, or when `end`
+    is called because the client disconnected or the server is stopping."""
 
     def __init__(self, limit_s: float | None = None) -> None:
         self._limit_s = limit_s
@@ -32,7 +32,7 @@ class WaitLimit:
 
     @asynccontextmanager
     async def cancel_scope(self) -> AsyncIterator[None]:
-        """Cancel the block when the limit is reached. The code after the block then goes on."""
+        """Cancel the block when the limit is reached, and continue after it."""
         with suppress(TimeoutError):
             async with asyncio.timeout(0 if self._has_ended else self._limit_s) as self._timeout:
                 try:
@@ -48,19 +48,20 @@ class Request(http_messages.Request):
     caller: str = ""
     """The name of the authenticated sender (`Access.admit`)."""
     scope: Scope = UNBOUND
-    """What the sender's token is bound to."""
+    """The service binding of the sender's token."""
     has_token: bool = False
     """Whether `caller` is the name of a token, and not an address."""
     denial: Denied | None = None
     """For the audit log: a refusal that the handler reports in the body, under the status 200."""
     failure: CoordinatorError | None = None
-    """For gRPC, which has statuses of its own: the error that the response reports."""
+    """For gRPC, which has its own status codes: the error that the response reports."""
     wait_limit: WaitLimit | None = None
-    """For gRPC, whose clients wait as long as it takes. None if the client may time out after seconds."""
+    """Set for gRPC, whose clients wait indefinitely. None if the client may time out within seconds."""
     fields: Fields | None = None
-    """The body, once it has been parsed."""
+    """The parsed body."""
     withdraw: Callable[[], Awaitable[bool]] | None = None
-    """Set by a handler whose write can be taken back if the ack policy is unmet. Returns whether it was."""
+    """Set by a handler whose write can be undone if the ack policy is unmet. Returns whether the undo
+    succeeded."""
 
 
 Handler: TypeAlias = Callable[[Request], Awaitable[Response]]

@@ -1,4 +1,4 @@
-"""Reads the parameters of a URL's query. A wrong value becomes a BadRequest that names the parameter."""
+"""Parses URL query parameters. An invalid value raises a BadRequest that names the parameter."""
 
 from __future__ import annotations
 
@@ -17,18 +17,17 @@ from quorumlog._text.words import plain
 T = TypeVar("T")
 
 _UNIX_SECONDS: Final = re.compile(r"(?!(?:19|20)([0-9]{2}){1,3}$)[0-9]{1,11}(\.[0-9]{1,9})?")
-"""Not 2026, 202601 or 20260131: these are dates, and as seconds they would be in 1970."""
+"""Excludes 2026, 202601 and 20260131, which are dates. As seconds they would fall in 1970."""
 
 
 class Params:
-    """The query parameters of a request. An empty one counts as missing, because forms send their empty
+    """A request's query parameters. Empty values count as missing, because HTML forms send their empty
     fields."""
 
     __slots__ = ("_values",)
 
     def __init__(self, request: Request, known: Collection[str] | None = None) -> None:
-        """Refuse parameters that are not `known`, if that is given: a misspelt filter would match
-        everything."""
+        """If `known` is given, reject other parameters, since a misspelt filter would match everything."""
         self._values = parse_qs(request.query, keep_blank_values=True)
         for name in self._values:
             if known is not None and name not in known:
@@ -41,7 +40,7 @@ class Params:
         return tuple(value for value in self._values.get(name, ()) if value)
 
     def choice(self, name: str, choices: Mapping[str, T]) -> T:
-        """Return the value of the chosen text. The choice "" is the default."""
+        """Return the value that `choices` maps the parameter to. The key "" is the default."""
         text = self.text(name)
         text = plain(text).lower() or text  # a blank must not select the default
         if text not in choices:
@@ -60,7 +59,6 @@ class Params:
         return int(text)
 
     def limit(self, default: int, largest: int) -> int:
-        """Return the number of requested results."""
         return self.number("limit", default, smallest=1, largest=largest)
 
     def duration_s(self, name: str) -> int:

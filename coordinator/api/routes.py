@@ -15,10 +15,10 @@ from coordinator.errors import CoordinatorError, Forbidden, NotFound
 
 
 class Rule(Enum):
-    """What a request concerns, and so whether a token that is bound to a service may send it.
+    """How a route is authorized for tokens that are bound to a service.
 
-    Every route names its rule. Most rules are enforced here, before the handler runs, so the handler needs no
-    check of its own. They cost nothing for a token that is not bound.
+    Most rules are enforced here, before the handler runs, so the handler needs no check of its own. Unbound
+    tokens skip them.
     """
 
     NO_SERVICE = auto()
@@ -33,38 +33,40 @@ class Rule(Enum):
     """The field `service` must name the token's service. The handler must touch only keys of that service,
     or get its workflow from `Workflows.of_service`."""
     IN_HANDLER = auto()
-    """The handler applies `Request.scope`. One that lists must, and so must one that creates a transaction:
-    another service could take the id between a check and the write."""
+    """The handler applies `Request.scope`. Required for listings, and for handlers that create a transaction,
+    since another service could take the id between a separate check and the write."""
 
 
 async def enforce_rule(rule: Rule, request: Request, coordinator: Coordinator) -> None:
     """Raise Forbidden if a request with a bound token breaks the rule of its route."""
-    own = request.scope.service
+    service = request.scope.service
     match rule:
         case Rule.NO_SERVICE | Rule.IN_HANDLER:
             pass
         case Rule.WHOLE_CLUSTER:
-            raise Forbidden(f"this concerns all services, and the token is bound to the service {own}")
+            raise Forbidden(f"this concerns all services, and the token is bound to the service {service}")
         case Rule.GID_IN_PATH:
             await _check_transaction(request.path_params["gid"], request, coordinator)
         case Rule.GID_IN_BODY:
             await _check_transaction(bodies.read_gid(bodies.read_body(request)), request, coordinator)
         case Rule.SERVICE_IN_BODY:
-            if bodies.read_body(request).text("service") != own:
-                raise Forbidden(f"the token is bound to the service {own}, so `service` must be that name")
+            if bodies.read_body(request).text("service") != service:
+                raise Forbidden(
+                    f"the token is bound to the service {service}, so `service` must be that name"
+                )
         case _:
             assert_never(rule)
 
 
 async def _check_transaction(gid: str, request: Request, coordinator: Coordinator) -> None:
     transaction = await coordinator.get(gid)
-    if transaction is None:  # the handler could find one that another service has created meanwhile
+    if transaction is None:  # otherwise the handler could find one that another service just created
         raise NotFound(f"there is no transaction {gid}")
     request.scope.check(transaction)
 
 
 class Route(NamedTuple):
-    """A request that the API answers, and who may send it."""
+    """An endpoint and its access rules."""
 
     method: str
     path: str
@@ -72,7 +74,6 @@ class Route(NamedTuple):
     role: Role | None
     """None if everybody may send it."""
     rule: Rule
-    """What a token that is bound to a service may do with it."""
     handler: Handler
 
 

@@ -1,4 +1,4 @@
-"""The endpoints for the schedules of workflows: services define them, and operators list and change them."""
+"""Workflow schedule endpoints. Services define schedules; operators list and change them."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class Schedules:
             Route("POST", "/v1/workflows/unschedule", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.withdraw),
             Route("GET", "/v1/schedules", Role.READ, Rule.IN_HANDLER, self.show),
             *(
-                Route("POST", f"{ONE}/{how}", Role.OPERATE, Rule.IN_HANDLER, self._changing(how))
-                for how in CHANGES
+                Route("POST", f"{ONE}/{action}", Role.OPERATE, Rule.IN_HANDLER, self._changing(action))
+                for action in CHANGES
             ),
         ]
 
@@ -64,15 +64,15 @@ class Schedules:
         return answer({})
 
     async def show(self, request: Request) -> Response:
-        found = await self._schedules.all(request.scope)
-        return answer({"schedules": [view(name, schedule) for name, schedule in found.items()]})
+        by_name = await self._schedules.all(request.scope)
+        return answer({"schedules": [view(name, schedule) for name, schedule in by_name.items()]})
 
-    def _changing(self, how: str) -> Handler:
+    def _changing(self, action: str) -> Handler:
         async def change(request: Request) -> Response:
             name = request.path_params["name"]
-            if how == "pause":
+            if action == "pause":
                 await self._schedules.pause(name, request.caller, request.scope)
-            elif how == "resume":
+            elif action == "resume":
                 await self._schedules.resume(name, request.scope)
             else:
                 await self._schedules.remove(name, scope=request.scope)

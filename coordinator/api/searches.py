@@ -39,7 +39,7 @@ STATUSES: Final[Mapping[str, Status | ShownStatus | None]] = {
     **{status.value: status for status in Status},
     "succeeded": Status.SUCCEED,
 }
-"""The values of the status filter: the words for people, and DTM's."""
+"""The values of the status filter: the user-facing names and DTM's names."""
 _MODELS: Final = {model: model for model in ("", *MODELS)}
 _STATES: Final = {"": None, **{state.value: state for state in RunState}}
 _ORDERS: Final = {"": True, "newest": True, "oldest": False}
@@ -47,8 +47,8 @@ _PAGE_SIZE: Final = 100
 
 
 def accepts_short_pages(request: Request) -> bool:
-    """Return whether the caller follows the cursor of a page that is short or empty, so that its search can
-    be bounded. Others take such a page for the last."""
+    """Return whether the client follows the cursor of a short or empty page, which allows a bounded search.
+    Other clients treat such a page as the last one."""
     return "short-pages" in map(str.strip, request.headers.get("prefer", "").lower().split(","))
 
 
@@ -74,7 +74,7 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
 
 
 async def find_all(coordinator: Coordinator, query: Query, limit: int) -> AsyncIterator[Transaction]:
-    """Yield what matches, page by page, up to `limit`."""
+    """Yield up to `limit` matching transactions, fetching them page by page."""
     while limit > 0:
         page = await coordinator.find(replace(query, limit=min(limit, _PAGE_SIZE), is_bounded=True))
         for transaction in page.transactions:

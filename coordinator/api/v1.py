@@ -1,4 +1,4 @@
-"""The coordinator's own HTTP API, with everything that DTM's does not offer."""
+"""The coordinator's own HTTP API, which covers everything that DTM's API does not."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ PAGE_MAX: Final = 1_000
 EXPORT_MAX: Final = 10**9
 """In effect, no limit."""
 LARGE_BRANCHES: Final = 20
-"""Explaining a transaction takes time for each branch, so a list lets other tasks run after a larger one."""
+"""Explaining a transaction takes time per branch, so a listing yields to the event loop after a transaction
+with more branches than this."""
 ONE: Final = "/v1/transactions/{gid}"
-"""The path of a transaction."""
 
 PURGE_FILTERS: Final = ("tag", "status", "type", "service", "function", "since", "until")
 PURGE_PAGE_MAX: Final = 200
-"""The transactions of a page are in memory together, with their payloads."""
+"""Bounded because a whole page of transactions is held in memory, with payloads."""
 
 
 class V1:
@@ -77,13 +77,13 @@ class V1:
         page = await self._coordinator.find(replace(query, is_bounded=accepts_short_pages(request)))
         context = self._context(request.scope)
         flows = self._coordinator.workflows
-        found = []
+        summaries = []
         for each in page.transactions:
-            found.append(views.summary(await for_operators(flows, each), context))
+            summaries.append(views.summary(await for_operators(flows, each), context))
             if len(each.branches) > LARGE_BRANCHES:
                 await asyncio.sleep(0)
         short = {"is_short": True} if page.is_short else {}
-        return answer({"transactions": found, "next_cursor": page.next_cursor, **short})
+        return answer({"transactions": summaries, "next_cursor": page.next_cursor, **short})
 
     async def show(self, request: Request) -> Response:
         with_payloads = Params(request, ("payloads",)).flag("payloads")
@@ -181,7 +181,7 @@ class V1:
 
     async def status(self, request: Request) -> Response:
         coordinator, scope = self._coordinator, request.scope
-        if scope.service:  # without the damaged records, whose service is unknown
+        if scope.service:  # omit corrupt records, whose service is unknown
             return answer(views.state(await ServiceView(coordinator).state_of(scope), self._version, {}))
         return answer(views.state(coordinator.state(), self._version, await coordinator.unreadable()))
 
@@ -204,7 +204,7 @@ class V1:
         """Show a transaction after an operator's action on it."""
         try:
             return answer(await self._details(gid, scope))
-        except Unreadable as error:  # such as an entry of the timeline, which the action did not need
+        except Unreadable as error:  # for example a timeline entry, which the action did not need
             error.applied = "yes"
             raise
 
@@ -221,10 +221,12 @@ class V1:
         context = self._context(scope)
         if transaction.model != "workflow":
             return views.details(transaction, timeline, context, with_payloads=with_payloads)
-        found = await inspect(self._coordinator.workflows, transaction)
-        shown = without_values(transaction) if found.is_hidden else transaction
-        with_calls, timeline = with_steps(shown, found.history.steps, timeline, is_hidden=found.is_hidden)
-        waits = (step for step in open_steps(found.history.steps) if step.type in ("event", "message"))
+        inspection = await inspect(self._coordinator.workflows, transaction)
+        shown = without_values(transaction) if inspection.is_hidden else transaction
+        with_calls, timeline = with_steps(
+            shown, inspection.history.steps, timeline, is_hidden=inspection.is_hidden
+        )
+        waits = (step for step in open_steps(inspection.history.steps) if step.type in ("event", "message"))
         expected = next((f"{step.type} {step.name}".rstrip() for step in waits), "")
         return views.details(
             shown, timeline, context, with_payloads=with_payloads, with_calls=with_calls, expected=expected
@@ -232,7 +234,6 @@ class V1:
 
 
 def _reason(request: Request) -> str:
-    """Return the reason that an operator gave for an intervention; "" if none."""
     return Params(request, ("reason",)).text("reason")[:REASON_CHARACTERS_MAX]
 
 

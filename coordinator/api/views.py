@@ -1,9 +1,9 @@
-"""Transactions as JSON, in the form of DTM's clients and admin pages, and in our own.
+"""Renders transactions as JSON, in DTM's format and in our own.
 
-Both list all calls in DTM's order, including those that were not made yet. Ours begins with the check-back
-of a message (the query whether its sender has committed), once that was made.
+Both formats list all calls in DTM's order, including calls not yet made. Ours lists a message's check-back
+(the query whether its sender has committed) first, once it has been made.
 
-Credentials are masked in both. No client reads them back, since only the coordinator makes the calls.
+Both mask credentials. No client needs them, since only the coordinator makes the calls.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from quorumlog._protocol.redaction import MASK, redact, redact_url
 Json: TypeAlias = dict[str, object]
 
 HIDDEN_REASON: Final = "its last calls have failed"
-"""Replaces the last error of a participant, which may be its response to another service."""
+"""Replaces a participant's last error, which may contain its response to another service."""
 
 
 def rfc3339(unix_ms: int) -> str | None:
@@ -271,14 +271,14 @@ def details(
             row |= {"payload": as_text(payload), "is_binary": isinstance(payload, bytes)}
         calls.append(row)
     secrets = transaction.secrets()
-    found: Json = {
+    fields: Json = {
         **_summary(situation, context),
         "explanation": _explanation(situation, [*awaited], expected)
         | _explained_steps(situation, transaction, timeline, awaited),
         "calls": calls,
         "timeline": [_attempt(attempt, secrets) for attempt in timeline],
     }
-    return found | (_request(transaction) if with_payloads else {})
+    return fields | (_request(transaction) if with_payloads else {})
 
 
 def _request(transaction: Transaction) -> Json:
@@ -308,7 +308,7 @@ def _attempt(attempt: Attempt, secrets: list[str]) -> Json:
 
 
 def state(state: State, version: str, unreadable: Mapping[str, str]) -> Json:
-    """Return the coordinator's state as JSON. `unreadable` has the keys of damaged records, with their
+    """Return the coordinator's state as JSON. `unreadable` maps the keys of corrupt records to their
     problems."""
     name, epoch = state.executor
     return {
@@ -340,7 +340,7 @@ def _participant(participant: Participant) -> Json:
 
 
 class ServiceView:
-    """The coordinator's shared state as a token that is bound to a service may see it."""
+    """The coordinator's shared state, filtered for a token that is bound to a service."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -350,12 +350,14 @@ class ServiceView:
         self.location = coordinator.location
 
     def waits_for(self, transaction: Transaction) -> Participant | None:
-        found = self._coordinator.waits_for(transaction)
-        return replace(found, reason=HIDDEN_REASON) if found and found.reason else found
+        participant = self._coordinator.waits_for(transaction)
+        return (
+            replace(participant, reason=HIDDEN_REASON) if participant and participant.reason else participant
+        )
 
     def attention(self, transaction: Transaction) -> str:
-        text, found = self._coordinator.attention(transaction), self._coordinator.waits_for(transaction)
-        return text.replace(found.reason, HIDDEN_REASON) if found and found.reason else text
+        text, participant = self._coordinator.attention(transaction), self._coordinator.waits_for(transaction)
+        return text.replace(participant.reason, HIDDEN_REASON) if participant and participant.reason else text
 
     async def state_of(self, scope: Scope) -> State:
         """Return the state with only a service's transactions, and the participants for which they wait.
@@ -376,4 +378,4 @@ class ServiceView:
 
 
 Context: TypeAlias = Coordinator | ServiceView
-"""The source of what is known about a transaction beyond its state."""
+"""Supplies the information about a transaction that is not part of its stored state."""

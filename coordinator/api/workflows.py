@@ -44,7 +44,7 @@ from quorumlog._protocol.trace_context import read_trace
 from quorumlog._text.files import decoded
 
 _NO_WORKER: Final = "\n"
-"""No worker can have this id, so a start with it claims nothing."""
+"""No worker can have this id, so a start that uses it claims nothing."""
 
 CENSUS_LIMIT: Final = 1_000
 CENSUS_LIMIT_MAX: Final = 10_000
@@ -91,8 +91,8 @@ class Workflows:
             hashed = starts.hash_arguments(*arguments[:2])
             start.transaction.canonical_digest = _digest(client.service, start.run.function, hashed)
         with TRANSLATING_ERRORS:
-            found = await flows.start(client, start, request.scope)
-        if isinstance(found, Taken) and parse(found.arguments, "arguments") != arguments:
+            result = await flows.start(client, start, request.scope)
+        if isinstance(result, Taken) and parse(result.arguments, "arguments") != arguments:
             raise IdTaken(f"there is another transaction with the id {gid}: other arguments")
         return answer({})
 
@@ -112,7 +112,7 @@ class Workflows:
         return answer(fields | {"now_unix_s": self._coordinator.workflows.deps.unix_ms() // 1000})
 
     async def _check_known_restore(self, request: Request) -> None:
-        """Raise Conflict if a relay has yet to reopen what the last restore has lost."""
+        """Raise Conflict if a relay has not yet reopened the messages that the last restore lost."""
         known = request.parameters().get(holds.RESTORED_PARAMETER) if request.query else None
         if known and known[0] != str((await self._coordinator.last_restore()).unix_s):
             raise Conflict(holds.UNKNOWN_RESTORE)
@@ -136,8 +136,8 @@ class Workflows:
         return answer({})
 
     async def _own_gid(self, request: Request, service: str | None) -> str:
-        """Return the id in a request, once it is known to be a workflow that the sender may reach: one of
-        the service to which its token is bound, or else of `service`, if that is given."""
+        """Return the request's workflow id, after checking that the workflow belongs to the token's service
+        or, for an unbound token, to `service` if given."""
         gid = bodies.read_gid(bodies.read_body(request))
         await self._coordinator.workflows.of_service(gid, _bound_service(request) or service)
         return gid
@@ -145,10 +145,10 @@ class Workflows:
 
 def _bound_service(request: Request) -> str | None:
     """Return the service to which the token is bound, if any. Raises Forbidden if the body names another."""
-    own = request.scope.service
-    if own and bodies.read_body(request).text("service") not in ("", own):
-        raise Forbidden(f"the token is bound to the service {own}")
-    return own or None
+    service = request.scope.service
+    if service and bodies.read_body(request).text("service") not in ("", service):
+        raise Forbidden(f"the token is bound to the service {service}")
+    return service or None
 
 
 def read_start(body: Fields, service: str) -> Start:
@@ -177,12 +177,12 @@ class WorkflowActions:
     """
 
     def __init__(self, coordinator: Coordinator, show: Callable[[str, Scope], Awaitable[Response]]) -> None:
-        """Respond to each action with `show`, which renders the changed transaction."""
+        """`show` renders the changed transaction as the response to each action."""
         self._coordinator = coordinator
         self._show = show
 
     def routes(self) -> list[Route]:
-        """Return the routes. `complete` has none of its own: it shares `done` with the other transactions."""
+        """`complete` has no route of its own: it shares `done` with the other transaction types."""
         handlers = {"send": self.send, "rerun": self.rerun, "release": self.release, "accept": self.accept}
         return [
             Route("POST", f"/v1/transactions/{{gid}}/{name}", Role.OPERATE, Rule.GID_IN_PATH, handler)
@@ -246,7 +246,7 @@ def _read_name(params: Params, name: str) -> str:
 
 
 def _read_value(request: Request) -> str:
-    """Return the JSON in the body as it is written, since parsing it would round long numbers."""
+    """Return the body's JSON text verbatim, since parsing it would round long numbers."""
     if not request.body.strip():
         return "null"
     parse(request.body, "the body")
@@ -254,8 +254,7 @@ def _read_value(request: Request) -> str:
 
 
 class CensusRoutes:
-    """Lists the live workers and the workflow functions. It answers from this node's memory, and so also
-    without a majority."""
+    """Lists live workers and workflow functions from this node's memory, so it works without a quorum."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

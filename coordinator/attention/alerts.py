@@ -38,13 +38,13 @@ logger = logging.getLogger(__name__)
 
 SCAN_INTERVAL_S: Final = 15.0
 SCANNED_MAX: Final = 500
-"""The most transactions that one scan reads. If more need attention, a scan reads the newest ones and the
-next page of the others."""
+"""The limit on transactions read per scan. If more need attention, a scan reads the newest ones plus the next
+page of the rest."""
 CAUSES_MAX: Final = 50
 """Further causes in one scan are notified together, as `OTHER_CAUSES`."""
 OTHER_CAUSES: Final = "other causes"
 BACKOFF_S_MAX: Final = 900.0
-"""Somebody should act on a notice, so a recipient that is back must get it soon."""
+"""Notices call for action, so a recipient that recovers must get them soon."""
 EXAMPLES: Final = 5
 RESOLVED_AFTER_MS: Final = 120_000
 """A cause that has been absent for this long is resolved. If it comes back, it is notified again."""
@@ -54,14 +54,12 @@ SUMMARY_CHARACTERS_MAX: Final = 200
 _FAILING_STEP: Final = re.compile(r"\S+, (?P<step>.+?): \d+ failures in a row, the last one: (?P<error>\w+)")
 """How workers report a step that keeps failing."""
 _FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
-"""The class of an exception, or our own words up to where they quote something."""
+"""Matches an exception class name, or our own message up to its first quoted value."""
 _NUMBER: Final = re.compile(r"\b\d[\d.]*")
 
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """A webhook, mail address or command to notify."""
-
     after_ms: int
     """How long a cause must persist before this recipient is notified."""
     target: str = field(repr=False)
@@ -70,8 +68,6 @@ class Recipient:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One notification to one recipient."""
-
     notice_id: str
     """Stays the same across retries, so that the recipient can deduplicate."""
     cause: str
@@ -85,12 +81,12 @@ class Notice:
 
 
 class Undelivered(NamedTuple):
-    """A failed delivery, with the backoff that the recipient has asked for."""
+    """A failed delivery, with the backoff that the recipient requested."""
 
     is_overloaded: bool = False
-    """Whether its other notices should wait for the backoff, too."""
+    """Whether the backoff also applies to the recipient's other notices."""
     retry_after_s: float = 0.0
-    """How long it wants no notice at all; infinite if it never wants one again."""
+    """How long to pause all notices to the recipient; infinite to stop them permanently."""
 
 
 class _Backoff(NamedTuple):
@@ -145,29 +141,29 @@ class Alerts:
             if self._coordinator.is_primary:
                 try:
                     await self.scan()
-                except Exception as error:  # whatever it is, the next scan may succeed
+                except Exception as error:  # the next scan may succeed after any error
                     logger.warning("cannot scan for transactions that need attention; will retry: %s", error)
 
     async def scan(self) -> None:
         """Record the current causes, and send the notices that are due and were not sent yet."""
         now = self._unix_ms()
         item = await self._kv.get(keys.ALERTS)
-        known: dict[str, dict[str, Any]] = encoding.decode(item.value) if item else {}
-        found = self._causes(await self._transactions(now))
-        for cause in found:
-            known.setdefault(cause, {"since": now, "told": []})["seen"] = now
+        stored: dict[str, dict[str, Any]] = encoding.decode(item.value) if item else {}
+        by_cause = self._causes(await self._transactions(now))
+        for cause in by_cause:
+            stored.setdefault(cause, {"since": now, "told": []})["seen"] = now
         over_ms = min(now - RESOLVED_AFTER_MS, self._complete_pass_ms - 1)
-        left = {cause: entry for cause, entry in known.items() if entry["seen"] > over_ms}
-        self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key[0] in left}
-        if not found and left == known:
+        active = {cause: entry for cause, entry in stored.items() if entry["seen"] > over_ms}
+        self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key[0] in active}
+        if not by_cause and active == stored:
             return
-        # The start time of a cause is part of the notice id, so it must be stored before anything is sent.
-        revision = await self._store(left, item.revision if item else 0)
+        # A cause's start time is part of the notice id, so it must be stored before anything is sent.
+        revision = await self._store(active, item.revision if item else 0)
         if revision is None:
             return  # another node has scanned concurrently
         has_notified = False
-        for cause, transactions in found.items():
-            entry = left[cause]
+        for cause, transactions in by_cause.items():
+            entry = active[cause]
             for recipient in self._recipients:
                 name = _name(recipient)
                 if name not in entry["told"] and now - entry["since"] >= recipient.after_ms:
@@ -176,7 +172,7 @@ class Alerts:
                         entry["told"].append(name)
                         has_notified = True
         if has_notified:
-            await self._store(left, revision)
+            await self._store(active, revision)
 
     async def _send(self, recipient: Recipient, notice: Notice) -> bool:
         """Send a notice, unless it or its recipient is in a backoff. Return whether it was delivered."""
@@ -197,29 +193,29 @@ class Alerts:
         return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(known)}))
 
     async def _transactions(self, now: int) -> Iterable[Transaction]:
-        """Return the newest transactions that need attention, and the next page of the others, oldest first.
-        So thousands that wait for one participant cannot hide another cause for long."""
+        """Return the newest transactions that need attention, plus the next page of the rest, oldest first.
+        Thousands of transactions blocked on one participant thus cannot hide another cause for long."""
         if not self._cursor:
             self._pass_ms = now
         query = Query(needs_attention=True, limit=SCANNED_MAX // 2)
         newest = await self._coordinator.find(query)
-        found = {transaction.gid: transaction for transaction in newest.transactions}
+        by_id = {transaction.gid: transaction for transaction in newest.transactions}
         self._cursor, cursor = "", self._cursor
         if newest.next_cursor:
             others = await self._coordinator.find(replace(query, newest_first=False, cursor=cursor))
-            found |= {transaction.gid: transaction for transaction in others.transactions}
+            by_id |= {transaction.gid: transaction for transaction in others.transactions}
             self._cursor = others.next_cursor
         if not self._cursor:
             self._complete_pass_ms = self._pass_ms
-        return found.values()
+        return by_id.values()
 
     def _causes(self, transactions: Iterable[Transaction]) -> Mapping[str, list[Transaction]]:
-        found: dict[str, list[Transaction]] = {}
+        by_cause: dict[str, list[Transaction]] = {}
         for transaction in transactions:
             cause = cause_of(transaction, self._coordinator.waits_for(transaction))
-            has_capacity = cause in found or len(found) < CAUSES_MAX
-            found.setdefault(cause if has_capacity else OTHER_CAUSES, []).append(transaction)
-        return found
+            has_capacity = cause in by_cause or len(by_cause) < CAUSES_MAX
+            by_cause.setdefault(cause if has_capacity else OTHER_CAUSES, []).append(transaction)
+        return by_cause
 
     def _notice(self, cause: str, since: int, transactions: Sequence[Transaction], name: str) -> Notice:
         examples = tuple(transaction.gid for transaction in transactions[:EXAMPLES])
@@ -236,13 +232,13 @@ def _name(recipient: Recipient) -> str:
 def cause_of(transaction: Transaction, participant: Participant | None) -> str:
     """Return the cause of a transaction that needs attention. `participant` is the one that it waits for.
 
-    Failures that one repair ends have the same cause, and others have different ones:
+    Failures share a cause if and only if the same repair fixes them:
 
         a participant fails    its address or route               http://pay:80/orders/*/take
         a workflow fails       its function, step and exception   workflow order of shop: KeyError in charge
 
-    People without a token read notices. So these never have the message of a workflow's exception, which may
-    quote any value.
+    Notices reach people who have no token, so they never include a workflow's exception message, which may
+    contain any value.
     """
     if failure := workflow_failure(transaction):
         return failure
@@ -251,7 +247,7 @@ def cause_of(transaction: Transaction, participant: Participant | None) -> str:
         return participant.address
     if not calls:
         return _summary(transaction.last_error)
-    # The check-back of a message may give unclear answers without ever failing.
+    # A message's check-back can return inconclusive responses without ever failing.
     key = max(calls, key=lambda key: (calls[key].failures, calls[key].attempts))
     return route_of(transaction.url(key))
 
@@ -271,7 +267,7 @@ def failing_step(report: str) -> str | None:
 
 
 def _summary(report: str) -> str:
-    """Return the part of a report that is the same for all workflows that fail in the same way."""
+    """Return the part of a report that is common to all workflows that fail the same way."""
     if failing := _FAILING_STEP.match(report):
         step = redact(failing["step"])
         summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"

@@ -29,8 +29,8 @@ from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Transaction
 
 FAILING_MS: Final = 300_000
-"""A participant that has been failing for this long needs attention. A transaction whose own calls fail needs
-attention after about the same time."""
+"""A participant needs attention after failing this long. A transaction whose own calls fail needs attention
+after about the same time."""
 CHECK_INTERVAL_S: Final = 1.0
 """The interval between two checks of changed transactions. Most of them have finished by then."""
 TIME_SLICE_S: Final = 0.002
@@ -74,7 +74,7 @@ class Attention:
     def __init__(
         self, kv: KV, timers: TimerQueue, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
     ) -> None:
-        """Judge transactions with `why`, which returns the reason for attention as the API shows it."""
+        """`why` returns a transaction's reason for attention, as the API shows it."""
         self._kv = kv
         self._timers = timers
         self._unix_ms = unix_ms
@@ -82,8 +82,7 @@ class Attention:
         self._indexed: set[str] = set()
         """The keys of the index in the store."""
         self._blocked: dict[str, str] = {}
-        """The transactions that a long-failing participant blocks: each id with the key that it would have in
-        the index."""
+        """The transactions blocked by a long-failing participant: each id with its would-be index key."""
         self._blocked_keys: list[str] = []
         """The values of `_blocked`, sorted."""
         self._failing_since: dict[str, int] = {}
@@ -106,7 +105,6 @@ class Attention:
         return [*map(keys.gid_of, self._indexed)]
 
     def receive(self, change: Change) -> None:
-        """Apply a change of the index."""
         (self._indexed.discard if change.value is None else self._indexed.add)(change.key)
 
     def receive_states(self, changes: Iterable[Change]) -> None:

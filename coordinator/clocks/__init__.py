@@ -1,1 +1,1 @@
-"""The clocks that all nodes share, and the timeouts of one node."""
+"""Cluster-wide clocks and per-node timeouts."""

@@ -1,15 +1,15 @@
-"""The coordinator's own clock. All nodes share it, and it stops while the cluster is down.
+"""The coordinator's logical clock, which all nodes share and which stops while the cluster is down.
 
-Timeouts and backoffs need a time on which all nodes agree. Wall clocks jump and differ, and after an outage
-of the whole cluster every transaction would time out at once. So the primary executor writes its time to the
-store with each heartbeat while there is work. Every node extrapolates from the last value that it saw, but
-only for a few seconds. The clock thus stops when there is no majority or no work.
+Timeouts and backoffs need a time that all nodes agree on. Wall clocks jump and drift, and after a full outage
+every transaction would time out at once. Instead, while there is work, the primary executor stores its time
+with each heartbeat. Every node extrapolates from the last value it saw, for a few seconds at most. The clock
+thus stops when there is no quorum or no work.
 
-In an outage, some nodes extrapolate further than others. A node that is then ahead stops its clock until the
-stored one is close again. Otherwise every transaction that it takes over would time out early.
+During an outage, some nodes extrapolate further than others. A node that ends up ahead pauses its clock until
+the stored clock catches up. Otherwise every transaction that it takes over would time out early.
 
-A node that is cut off or catching up has an old value, so its clock may be far behind. The steady clock tells
-it so, and it catches up before it starts a deadline.
+A partitioned or lagging node has a stale value, so its clock may be far behind. It detects this with the
+steady clock, and catches up before it starts a deadline.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 EXTRAPOLATION_MS_MAX: Final = 5_000
-"""How far the clock runs without a new value from the store. This allows for a few late heartbeats."""
+"""How far the clock extrapolates without a new stored value. This tolerates a few late heartbeats."""
 LEAD_MS_MAX: Final = 500
 """How far a node may stay ahead of the stored clock after an outage: a value takes time to arrive."""
 CURRENT_MS_MAX: Final = 1_000
-"""While there is work, a node that keeps up has a value that is younger than this."""
+"""While there is work, an up-to-date node's last value is younger than this."""
 STOP_MS_MIN: Final = 100
-"""A smaller change in the difference from the steady clock is jitter, and no stop."""
+"""A smaller change in the offset from the steady clock counts as jitter, not as a pause."""
 
 TOLERANCE_MS: Final = 1_000
-"""Two clocks that differ by less count as equal: a reading takes time to arrive."""
+"""Clocks that differ by less than this count as equal, since a reading takes time to arrive."""
 LIVE_INTERVAL_MS_MIN: Final = 200
 LIVE_JITTER_MS_MAX: Final = 100
-"""Readings are live if they arrive at the pace at which they were taken. A node that is catching up with the
-log receives old ones much faster."""
+"""Readings are live if they arrive at the rate at which they were taken. A node that is catching up on the
+log receives old readings much faster."""
 POLL_MS: Final = 500
-"""The longest wait for a deadline while more time may have passed than is certain."""
+"""The longest wait between deadline checks while the steady time is uncertain."""
 
 
 class Clock:
@@ -42,7 +42,7 @@ class Clock:
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self.monotonic_s = monotonic_s
         self.steady = SteadyClock(monotonic_s)
-        """The clock for waits that an outage must not prolong."""
+        """The clock for waits that an outage must not extend."""
         self.last_stored = 0
         """The last value from the store. The clocks of nodes differ a little, but this is a lower bound for
         the clock of every node that reads what this node writes now."""
@@ -51,7 +51,7 @@ class Clock:
         self._stored_stopped_ms = 0
         """How far the last value from the store was behind the steady clock of its writer."""
         self._written_steady_ms: int | None = None
-        """When the last value was written, if its reading of the steady clock has arrived with it."""
+        """The steady time at which the last value was written, if a steady reading arrived with it."""
 
     def now(self) -> int:
         silence_ms = int((self.monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
@@ -59,13 +59,14 @@ class Clock:
         return now if now > self._floor else self._floor
 
     def at_most(self) -> int:
-        """Return the time from which a new deadline counts. That is later than `now` if the last value has
-        arrived late, since the other nodes have extrapolated from it meanwhile."""
+        """Return the start time for a new deadline. This is later than `now` if the last value arrived late,
+        since the other nodes have been extrapolating from it in the meantime."""
         return max(self.now(), self.last_stored + min(self._age_ms(), EXTRAPOLATION_MS_MAX))
 
     @property
     def is_current(self) -> bool:
-        """Whether the last value is known to be recent. If not, there is no work, or this node is behind."""
+        """Whether the last value is known to be recent. If not, the cluster is idle or this node is
+        lagging."""
         return self.steady.is_synchronized and self._age_ms() < CURRENT_MS_MAX
 
     def _age_ms(self) -> int:
@@ -75,7 +76,7 @@ class Clock:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the clock stands still until the stored one has caught up."""
+        """Whether the clock is paused until the stored clock catches up."""
         return self._floor > self._last + self.silence_ms()
 
     def silence_ms(self) -> int:
@@ -83,8 +84,8 @@ class Clock:
         return int((self.monotonic_s() - self._seen_s) * 1000)
 
     def stopped_ms(self, since: int, since_steady_ms: int) -> int:
-        """Return how long this clock has been stopped since a moment, given by both clocks. The result is
-        negative if this node has extrapolated further than the one that read them."""
+        """Return how long this clock has been stopped since a moment, given by both clocks. Negative if this
+        node has extrapolated further than the node that took the readings."""
         elapsed_ms = self.steady.at_least() - since_steady_ms
         return max(elapsed_ms - (self.now() - since), -EXTRAPOLATION_MS_MAX)
 
@@ -95,8 +96,8 @@ class Clock:
         self._seen_s, self._written_steady_ms = self.monotonic_s() - age_ms / 1000, None
 
     def observe_steady(self, steady_ms: int) -> None:
-        """Take the reading of the steady clock that was stored with the last value. If it shows that the
-        stored clock has stopped, give up any lead. Otherwise a value that is behind has only arrived late."""
+        """Record the steady clock reading that was stored with the last value. If it shows that the stored
+        clock paused, give up any lead. Otherwise a lagging value was merely delayed."""
         self._written_steady_ms = steady_ms
         before_ms, self._stored_stopped_ms = self._stored_stopped_ms, steady_ms - self.last_stored
         if self._stored_stopped_ms - before_ms >= STOP_MS_MIN:
@@ -122,10 +123,9 @@ class SteadyClock:
     running node measures it with its monotonic clock. The primary executor stores its reading with each
     heartbeat, and the other nodes follow that.
 
-    A node that starts has only the stored reading, and its wall clock to estimate how old that is. So it is
-    not *synchronized*, and lets nothing expire by its estimate, until it has received live readings or
-    becomes the primary itself. The latter means that no executor has kept running, and then no better clock
-    exists.
+    At startup, a node has only the stored reading, whose age it estimates with its wall clock. It is not
+    *synchronized*, and expires nothing based on that estimate, until it receives live readings or becomes the
+    primary. In the latter case no executor has kept running, so no better clock exists.
     """
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
@@ -157,7 +157,7 @@ class SteadyClock:
             self._offset = self._least_offset + max(unix_ms - stored.unix_ms, 0)
 
     def follow(self, steady_ms: int) -> None:
-        """Adjust to a reading of the primary that has just arrived. Only live ones can set the clock back."""
+        """Adjust to a reading just received from the primary. Only live readings can set the clock back."""
         at = self._monotonic_ms()
         offset = steady_ms - at
         (last_at, last_offset), self._previous = self._previous or (at, offset), (at, offset)

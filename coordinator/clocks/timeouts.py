@@ -12,13 +12,10 @@ from types import TracebackType
 from typing import Any, Final
 
 LATE_S_MAX: Final = 0.01
-"""How late a timeout may fire. So the timer runs at most a hundred times a second, however many calls time
-out."""
+"""How late a timeout may fire. This limits the timer to 100 firings a second, however many calls time out."""
 
 
 class Timeouts:
-    """Creates timeouts that share a timer."""
-
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._running: set[Timeout] = set()
@@ -77,7 +74,6 @@ class Timeout:
         self._running.discard(self)
 
     def expire(self) -> None:
-        """Cancel the block."""
         self._running.discard(self)
         self._has_expired = True
         self._task.cancel()

@@ -1,1 +1,1 @@
-"""Executes transactions. Each node calls the participants of those that it has accepted."""
+"""Executes transactions. Each node calls the participants of the transactions that it accepted."""

@@ -23,10 +23,10 @@ is sent alone."""
 
 
 async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> list[Write]:
-    """Apply each write whose conditions hold. None is applied if the executor of `epoch` has been fenced.
+    """Apply each write whose conditions hold. No write is applied if the executor of `epoch` has been fenced.
 
-    Returns the writes that the store has rejected although it is available, as it does those that are too
-    large. They hold up no others.
+    Returns the writes that the store rejected while available, such as oversized ones. They do not block the
+    others.
     """
     rejected = await asyncio.gather(*(_write(group, kv, epoch) for group in groups(writes)))
     return [write for some in rejected for write in some]

@@ -36,8 +36,6 @@ class EpochLost(Exception):
 
 
 class EndedAttempt(NamedTuple):
-    """An attempt that has ended, and its answer."""
-
     key: CallKey
     number: int
     started_unix_ms: int
@@ -54,7 +52,7 @@ class Calls:
     """The calls in flight of one transaction."""
 
     def __init__(self, deps: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
-        """Call `notify` whenever a call has ended."""
+        """`notify` is called whenever a call ends."""
         self._deps = deps
         self._epoch = epoch
         self._notify = notify
@@ -74,7 +72,6 @@ class Calls:
             self._calls[key] = _Call(transaction.call(key).number, self._deps.unix_ms(), answer)
 
     async def make(self, transaction: Transaction, key: CallKey, slot: Slot) -> EndedAttempt:
-        """Make a call, and return how it ended."""
         number, started_unix_ms = transaction.calls[key].number, self._deps.unix_ms()
         try:
             return EndedAttempt(key, number, started_unix_ms, await self._call(transaction, key, slot))
@@ -83,11 +80,10 @@ class Calls:
             raise
 
     def collect(self, unsaved: Sequence[EndedAttempt]) -> list[EndedAttempt]:
-        """Return the calls that have ended since the last collection, but only as many as fit into one write
-        together with the `unsaved` ones.
+        """Return the calls that ended since the last collection, as many as fit in one write together with
+        `unsaved`.
 
-        If a call raised an exception, so does this method. That call still counts as in flight, since its
-        result is unknown.
+        Re-raises a call's exception. That call still counts as in flight, since its result is unknown.
         """
         ended: list[EndedAttempt] = []
         for key, call in [(key, call) for key, call in self._calls.items() if call.answer.done()]:
@@ -134,8 +130,8 @@ class Calls:
         return answer
 
     async def _send(self, request: Request, check_back: str | None) -> tuple[Answer, bool]:
-        """Send the request, unless `check_back` knows of an earlier one or fails. Return the answer, and
-        whether it came from another address than the request's."""
+        """Send the request, unless `check_back` reports an earlier attempt or fails. Return the answer, and
+        whether it came from a different address than the request's."""
         if check_back is not None:
             answer = await self._check_back(request, check_back)
             if (answer.status, answer.detail) != (404, NEVER_CAME):
@@ -176,7 +172,7 @@ class Calls:
             transaction.fingerprint_hash,
         )
         request.is_idempotent = not (branch and branch.check_back)
-        # If a retry met a stale connection, the check-back might report an earlier attempt's refusal.
+        # If a retry hit a stale connection, the check-back could report an earlier attempt's refusal.
         request.needs_new_connection = request.attempt > 1 and not request.is_idempotent
         redeliveries.add_parameters(request, transaction)
         return request
@@ -196,7 +192,6 @@ def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:
 
 
 def is_full(ended: Sequence[EndedAttempt]) -> bool:
-    """Return whether these results fill a write."""
     return len(ended) >= ENDED_MAX or sum(len(each.answer.body) for each in ended) > BODIES_CHARACTERS_MAX
 
 

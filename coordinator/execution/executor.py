@@ -1,6 +1,6 @@
-"""Executes this node's transactions while it is in the registry (`membership.py`).
+"""Executes this node's transactions while the node is in the executor registry (`membership.py`).
 
-A transaction has a runner only while there is something to do for it. Otherwise it waits in the timer queue.
+A transaction has a runner only while it has work to do. Otherwise it waits in the timer queue.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ logger = logging.getLogger(__name__)
 POLL_S_MAX: Final = 1.0
 """The longest sleep while a transaction is scheduled, since the coordinator's clock may stop or jump."""
 RUNNERS_MAX: Final = 2_000
-"""The most transactions in memory. Fewer than this can have calls in flight, and a transaction that has to
-wait long for a participant gives up its runner. So a backlog cannot crowd out the others."""
+"""The limit on transactions in memory. It exceeds the limit on calls in flight, and a transaction facing a
+long wait for a participant gives up its runner, so a backlog cannot starve other transactions."""
 DRAIN_S_MAX: Final = 3.0
 """How long a shutdown waits for the calls in flight."""
 LAST_WRITE_S_MAX: Final = 1.0
@@ -38,7 +38,7 @@ IDLE_DELAY_MS: Final = 100
 """The shortest delay before a transaction runs again after its runner found nothing more to do."""
 UNAVAILABLE_BACKOFF_MS: Final = 1_000
 UNREADABLE_BACKOFF_MS: Final = 5_000
-"""How often a transaction with a damaged record is read again, in case it was repaired."""
+"""How often a corrupt record is reread, in case it has been repaired."""
 BUG_BACKOFF_MS: Final = 30_000
 """The backoff after an unexpected exception, or for a transaction that a newer release wrote."""
 
@@ -56,7 +56,6 @@ class Executor:
         self._membership = membership
         self._runners: dict[str, Runner] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        """The tasks of the runners."""
         self._interrupted: set[str] = set()
         """Unfinished transactions whose runner on this node ended before it had recorded all its calls."""
         timers.on_change = lambda gid, revision: self._runners[gid].on_change(revision)
@@ -79,8 +78,8 @@ class Executor:
             logger.info("this member is no longer an executor of transactions; it rejoins when there is work")
 
     async def end(self) -> None:
-        """Shut down gracefully: wait briefly for the calls in flight, record their results, and leave the
-        registry so that the others take over at once. Calls that take longer are recorded as lost."""
+        """Shut down gracefully: wait briefly for calls in flight, record their results, and leave the
+        registry so that other nodes take over immediately. Slower calls are recorded as lost."""
         epoch = self._membership.held
         if epoch is None:
             return
@@ -96,8 +95,8 @@ class Executor:
                 await self._membership.leave(epoch)
 
     async def create(self, transaction: Transaction) -> bool | None:
-        """Store a new transaction, and execute it. Return False if the id is in use. None if this node cannot
-        begin it now; then nothing was stored. Raises KVUnavailable."""
+        """Store a new transaction and execute it. Return False if the id is in use, or None, with nothing
+        stored, if this node cannot start it now. Raises KVUnavailable."""
         epoch = self._membership.held
         if epoch is None or not (self._has_capacity(epoch) and self._timers.reserve(transaction.gid)):
             return None
@@ -115,9 +114,9 @@ class Executor:
         return is_waiting and bool(transaction.branches) and not transaction.calls
 
     async def resume(self, changed: Stored) -> bool:
-        """Store the change of a transaction together with the intents of its first calls, and make those.
+        """Store a changed transaction together with the intents of its first calls, then make the calls.
 
-        `can_resume` must be true. Returns False if the change may not be stored. Raises KVUnavailable.
+        Requires `can_resume`. Returns False if the change might not have been stored. Raises KVUnavailable.
         """
         epoch, gid = self._membership.held, changed.transaction.gid
         assert epoch is not None
@@ -127,8 +126,8 @@ class Executor:
         return bool(await runner.created)
 
     async def outcome(self, gid: str) -> TransactionOutcome | None:
-        """Wait for the outcome of a transaction that is executed here now. Return None if it is not, or if
-        the work ends first."""
+        """Wait for the outcome of a transaction that is running on this node. Return None if it has no runner
+        here, or if the runner exits without an outcome."""
         runner = self._runners.get(gid)
         if runner is None:
             return None
@@ -230,7 +229,7 @@ class Executor:
             self._interrupted.add(runner.gid)
         self._timers.release(runner.gid, runner.revision, again_at)
         if len(self._runners) == RUNNERS_MAX - 1:
-            self._timers.changed.set()  # there is room for another
+            self._timers.changed.set()  # capacity for another runner is available again
 
     async def _end_runners(self) -> None:
         tasks = list(self._tasks.values())

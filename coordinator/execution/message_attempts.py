@@ -1,9 +1,9 @@
-"""Lets the attempt of a message that commits decide its payloads (ADR 0048).
+"""Ensures that a message is delivered with the payloads of the attempt that committed (ADR 0048).
 
-A sender may prepare one message several times, with an equal fingerprint and other payloads. Its barrier lets
-one of these attempts commit, and keeps that one's digest. The message has the steps of only one attempt, but
-lists the digest of each before that may commit. It is delivered once its steps are known to be the right
-ones:
+A sender may prepare a message several times, with the same fingerprint but different payloads. Its barrier
+lets one attempt commit, and records that attempt's digest. The message stores the steps of only one attempt,
+but lists each attempt's digest before the attempt can commit. It is delivered once the stored steps are known
+to be the committed ones:
 
     the submit names as committed       the message
     ----------------------------------  -----------------------------------------------------------------
@@ -14,7 +14,7 @@ ones:
     nothing                             is checked back at once. If the stored attempt has not committed,
                                         it gets the steps of the submit, and is checked back again
 
-Without a submit, the sender gets three check-backs, which any barrier answers with yes or no:
+Without a submit, the coordinator sends three check-backs, which any barrier can answer with yes or no:
 
     has ... committed?          is asked with                       after the wrong answer, the message
     --------------------------  ----------------------------------  -----------------------------------
@@ -24,7 +24,7 @@ Without a submit, the sender gets three check-backs, which any barrier answers w
     the stored attempt          its digest                          no: needs attention, since only the
                                                                     sender has the right payloads
 
-A message that needs attention stays prepared, so the submit of the attempt that has committed still counts.
+A message that needs attention stays prepared, so the committed attempt can still submit it.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ from quorumlog._protocol.refusals import ID_REUSED
 
 FURTHER_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
 ATTEMPTS_MAX: Final = 100
-"""The most attempts of one message. Each write of an undecided message repeats their digests."""
+"""The limit on attempts per message. Each write of an undecided message includes all their digests."""
 
 
 def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -> str | None:
-    """Register an attempt, and return the digest with which it may commit; None if it must not.
+    """Register an attempt, and return the digest that it may commit with; None if it must not commit.
 
-    That is its own digest, unless another attempt has the same: a digest leaves timestamps out, for example.
-    Only a sender that `accepts_digest` can be given another.
+    This is the attempt's own digest, unless that collides with another attempt's (digests ignore timestamps,
+    for example). Only a sender that `accepts_digest` can be assigned a different digest.
     """
     listed = message.attempt_digests or {message.digest: message.payload_digest}
     digest = listed.get(request.digest)
@@ -72,21 +72,21 @@ def submit(message: Transaction, request: Transaction, committed: str) -> bool:
 
     `committed` is the digest of the attempt that has committed; "" if the sender does not say.
     """
-    own = message.attempt_digests.get(request.digest) if request.branches else None
+    request_digest = message.attempt_digests.get(request.digest) if request.branches else None
     if not committed:
-        message.calls.setdefault(CHECK_BACK, Call()).status = CallStatus.SUCCEED  # some attempt has
-        asked = message.call(ATTEMPT_CHECK_BACK)
+        message.calls.setdefault(CHECK_BACK, Call()).status = CallStatus.SUCCEED  # an attempt committed
+        check_back = message.call(ATTEMPT_CHECK_BACK)
         if (
-            own
-            and own != message.payload_digest
-            and asked.last_result is Result.REFUSED
-            and not asked.is_running
+            request_digest
+            and request_digest != message.payload_digest
+            and check_back.last_result is Result.REFUSED
+            and not check_back.is_running
         ):
-            _take_steps(message, request, own)
-            asked.last_result, asked.retry_at, asked.failures = None, 0, 0
+            _take_steps(message, request, request_digest)
+            check_back.last_result, check_back.retry_at, check_back.failures = None, 0, 0
         return False
     if committed != message.payload_digest and committed in message.attempt_digests.values():
-        if committed != own:
+        if committed != request_digest:
             return False
         _take_steps(message, request, committed)
     message.attempt_digests = {}
@@ -94,7 +94,8 @@ def submit(message: Transaction, request: Transaction, committed: str) -> bool:
 
 
 def needs_steps_of(message: Transaction, request: Transaction) -> bool:
-    """Return whether a submit must be repeated, because a check-back is about to tell if its steps count."""
+    """Return whether a submit must be retried, because a pending check-back will show if its steps are
+    needed."""
     is_asking = message.is_done(CHECK_BACK) and not any(
         message.call(key).failures for key in FURTHER_CHECK_BACKS
     )

@@ -22,7 +22,7 @@ from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.refusals import Refusal
 
 BACKOFF_MS_MAX: Final = 300_000
-"""The limit of the exponential backoff. A `retry_interval` above it is used as it is, and does not grow."""
+"""The cap on exponential backoff. A larger `retry_interval` is used unchanged, and does not grow."""
 
 
 def begin(transaction: Transaction, key: CallKey, now: int) -> Call:
@@ -51,10 +51,10 @@ def write_ahead(
     now: int,
     executor: tuple[str, int],
 ) -> list[CallKey]:
-    """Record write-ahead intents for the calls that come next if the calls `keys` succeed, and return them.
+    """Record and return write-ahead intents for the calls that follow if the calls `keys` succeed.
 
-    There are none if payloads may need earlier results, or if a call has already failed. `runnable` is all
-    calls that the model allows now, whether or not they have a slot.
+    There are none if payloads may need earlier results, or if a call has already failed. `runnable` holds all
+    calls that the model currently allows, with or without a slot.
     """
     if transaction.options.passes_results or any(
         _has_failed(call) for _, call in transaction.unsettled_calls()
@@ -63,7 +63,7 @@ def write_ahead(
     earlier, following = {*runnable}, _next_if_done(transaction, model, keys, now)
     ahead = [key for key in following if key not in earlier and key not in transaction.calls]
     for key in ahead:
-        if key.op == "then" or not transaction.url(key):  # that the saga is decided must be stored first
+        if key.op == "then" or not transaction.url(key):  # the saga's decision must be stored first
             return []
     begin_calls(transaction, ahead, now, executor)
     for key in ahead:
@@ -99,10 +99,8 @@ def record(
     *,
     is_unclear: bool = False,
 ) -> None:
-    """Record the end of the running attempt of `key`. If none is running, its outcome is known already: do
-    nothing.
-
-    `detail` is the answer of the participant in words.
+    """Record the end of the running attempt of `key`. Do nothing if no attempt is running, since its outcome
+    is already known. `detail` describes the participant's response.
     """
     call = transaction.calls.get(key)
     if call is None or call.running_since is None:
@@ -117,7 +115,7 @@ def record(
     elif refusal and is_reuse:
         status = reused_ids.refuse(transaction, key, refusal)
     elif refusal and key.op in model.REFUSABLE_OPS:
-        # A sender has reported earlier work, of which a check-back without our handler says nothing.
+        # The sender reported earlier work, which a check-back that does not use our handler cannot confirm.
         is_held = transaction.model == "msg" and transaction.last_error
         status = CallStatus.PREPARED if is_held else CallStatus.FAILED
     call.last_result = result
@@ -146,7 +144,8 @@ def record(
 
 
 def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
-    """Tell an operator that a participant has already applied the opposite decision, and what to do."""
+    """Describe for an operator that a participant already applied the opposite decision, and how to
+    recover."""
     [opposite] = {*TWO_PHASE[transaction.model]} - {key.op}
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
     return (
@@ -157,18 +156,19 @@ def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
 
 
 def _describe_loss(transaction: Transaction, key: CallKey) -> str:
-    """Tell an operator that a participant's database lacks the first phase of a branch, and what to do."""
-    what = "try" if transaction.model == "tcc" else "prepared transaction"
+    """Describe for an operator that a participant's database lost a branch's first phase, and how
+    to recover."""
+    first_phase = "try" if transaction.model == "tcc" else "prepared transaction"
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
     return (
-        f"{key}: {LOST_BRANCH}: the participant's database does not have the {what}, as can happen after a"
-        f" failover or restore of that database. Apply the branch's work by hand and run `{done}`"
+        f"{key}: {LOST_BRANCH}: the participant's database does not have the {first_phase}, as can happen"
+        f" after a failover or restore of that database. Apply the branch's work by hand and run `{done}`"
     )
 
 
 def end_conflict(transaction: Transaction, key: CallKey) -> None:
-    """Withdraw the report of a conflict or a lost branch if it concerns `key`, which is done now. Other
-    refused calls are retried at once, so that they report theirs."""
+    """Clear the report of a conflict or lost branch if it concerns the completed call `key`. Other refused
+    calls are retried immediately, so that they can report their own conflicts."""
     if transaction.last_error.startswith(f"{key}: "):
         transaction.last_error = ""
         for call in transaction.calls.values():
@@ -179,11 +179,11 @@ def end_conflict(transaction: Transaction, key: CallKey) -> None:
 def retry_at(call: Call, options: Options, now: int, random: Random) -> int:
     """Return the earliest time to retry `call`, whose attempt has just ended.
 
-    The backoff doubles with each consecutive failure. From the second one on, it has up to 10 % of jitter
-    added, so that calls that failed together are not retried together.
+    The backoff doubles with each consecutive failure. From the second failure on, up to 10 % jitter is added,
+    so that calls that failed together are not retried together.
     """
     if call.last_result is Result.LOST:
-        return now  # finding that it was lost has taken long enough
+        return now  # detecting the loss has already caused a delay
     interval_ms = options.initial_backoff_s * 1000
     if call.last_result is Result.ONGOING or call.failures <= 1:
         return now + interval_ms

@@ -1,8 +1,9 @@
 """Keeps a saga or message from mixing its payloads with those of an earlier attempt (ADR 0048).
 
-Once a barrier has reported such an attempt, the remaining steps are only looked up. If that attempt has done
-them all, the transaction succeeds. Otherwise it needs attention (`coordinator.execution.reused_ids`). The
-report is stored with the outcome of its call, so after a crash the barrier reports it again.
+Once a barrier reports an earlier attempt, the remaining steps are only looked up, not executed. If that
+attempt completed them all, the transaction succeeds. Otherwise it needs attention
+(`coordinator.execution.reused_ids`). The report is stored with its call's outcome, so if a crash loses both,
+the retried call gets the report again.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from quorumlog._protocol.refusals import Refusal
 
 
 def add_parameters(request: Request, transaction: Transaction) -> None:
-    """Add to a request what its barrier needs to recognize an earlier attempt."""
+    """Add the parameters that a request's barrier needs to recognize an earlier attempt."""
     if transaction.attempt_digests:
         message_attempts.address(request)
         return
@@ -35,21 +36,21 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
 
 
 def note_commit(message: Transaction, digest: str) -> None:
-    """Note the digest with which the sender of a message has committed; "" if it does not say."""
+    """Record the digest that a message's sender committed with. `digest` is "" if the sender sent none."""
     if digest and message.model == "msg" and message.payload_digest not in ("", digest):
         message.earlier_digest = digest
 
 
 def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
-    """Note an earlier attempt that an answer reports. Return the result to record for the call.
+    """Record an earlier attempt that a response reports, and return the result to record for the call.
 
-    That is LOST if it must be repeated as a look-up, which then happens at once.
+    Returns LOST to have the call repeated immediately as a look-up.
     """
     if key.op not in LOOKED_UP_OPS or answer.digest != transaction.payload_digest:
         return answer.result
     if answer.result is Result.REFUSED and not transaction.earlier_digest:
         reported = Refusal.parse(answer.detail).earlier_digest(transaction.payload_digest)
-        if reported and transaction.attempt_digests:  # it has got a second attempt since this check-back
+        if reported and transaction.attempt_digests:  # a second attempt was added since this check-back
             return Result.LOST
         if reported and not _has_concurrent_success(transaction, key):
             transaction.earlier_digest = reported
@@ -57,7 +58,8 @@ def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
 
 
 def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
-    """Return whether a call has succeeded that the earlier attempt need not have made before `key`."""
+    """Return whether a call has succeeded that the earlier attempt would not necessarily have made before
+    `key`."""
     step = key.branch_id.partition("-")[0]  # the subscribers of a topic share it
     are_concurrent = transaction.options.concurrent or key.op != "action"
     return any(
@@ -68,9 +70,9 @@ def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
 
 
 def _undoes_all(saga: Transaction) -> bool:
-    """Return whether a rollback leaves no step done, however far an earlier attempt has got.
+    """Return whether a rollback undoes every step, however far an earlier attempt got.
 
-    Every action must have an answer. Only that shows that the earlier attempt had the same steps.
+    Every action must have a response, since only that proves that the earlier attempt had the same steps.
     """
     for branch in reversed(saga.branches):
         action = saga.call(CallKey(branch.branch_id, "action"))

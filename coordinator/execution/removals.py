@@ -1,13 +1,12 @@
-"""Removes finished transactions, and keeps their ids and outcomes.
+"""Replaces finished transactions with tombstones.
 
-Each write deletes some transactions and stores their tombstones, on condition that they and their buckets
-(`coordinator.storage.tombstones`) are unchanged. So any node may remove any finished transaction at any time,
-and a crash leaves each either whole or removed. Concurrent writes are given different buckets.
+A tombstone keeps the id and the outcome, so that a late retry gets the original response. It is stored in a
+segment (`coordinator.storage.tombstones`), or under the key `state` until the cluster has switched to packed
+transactions. `coordinator.execution.retention` decides when transactions and tombstones expire.
 
-The tombstone keeps the id and the outcome, so that a late retry of the request gets the original answer. It
-goes into a segment (`coordinator.storage.tombstones`), or under the key `state` until the cluster has
-switched to packed transactions. `coordinator.execution.retention` decides when to remove a transaction, and
-its tombstone.
+Each write deletes some transactions and stores their tombstones, provided that the transactions and their
+buckets are unchanged. Any node may therefore remove any finished transaction at any time, and removal is
+atomic. Concurrent writes use different buckets.
 """
 
 from __future__ import annotations
@@ -49,9 +48,9 @@ from coordinator.transaction import (
 logger = logging.getLogger(__name__)
 
 HELD_BYTES_MAX: Final = 4 << 20
-"""About how much of payloads or results is held in memory, and written concurrently."""
+"""The approximate limit on payloads or results that are held in memory and written concurrently."""
 CONFLICTS_MAX: Final = 5
-"""After this many rounds in which nobody has changed their buckets, the remaining transactions stay."""
+"""Give up on the remaining transactions after this many rounds that fail although no bucket changed."""
 
 _HAS_RESULT: Final = b"result"
 """The index entry of a tombstone whose result has its own key."""
@@ -68,10 +67,10 @@ class _Removal(NamedTuple):
 
 
 async def remove(deps: Dependencies, finished: Iterable[Stored], epoch: Epoch | None = None) -> int:
-    """Remove transactions, as `records.read` has returned them, and return how many are gone.
+    """Remove transactions that `records.read` returned, and return how many are gone.
 
-    Those that are unfinished, damaged or changed since are left alone. An executor passes its `epoch`.
-    Raises KVUnavailable.
+    Unfinished, corrupt and since-modified transactions are skipped. An executor passes its `epoch`. Raises
+    KVUnavailable.
     """
     removals: list[_Removal] = []
     count = size = 0
@@ -145,7 +144,8 @@ async def _move_to_segments(
 def _segments(
     removals: Iterable[_Removal], buckets: Mapping[str, Bucket], ids_max: int
 ) -> tuple[list[list[_Removal]], list[_Removal]]:
-    """Divide removals among segments that share no bucket. Also return those that must wait for these."""
+    """Partition removals into segments that share no bucket. Also return the removals deferred to a later
+    round."""
     segments: list[list[_Removal]] = []
     later: list[_Removal] = []
     size, last_bits = 0, None
@@ -163,20 +163,20 @@ def _segments(
 
 
 async def _unchanged(kv: KV, removals: Iterable[_Removal]) -> list[_Removal]:
-    """Return the removals whose transactions are still as they were read."""
-    found = []
+    """Return the removals whose transactions are unchanged since they were read."""
+    unchanged = []
     for each in removals:
         with suppress(Unreadable, encoding.UnknownVersion):
             state = await kv.get(keys.state_key(each.gid))
             if state is not None and state.revision == each.stored.revision:
-                found.append(each)
-    return found
+                unchanged.append(each)
+    return unchanged
 
 
 def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = "") -> Write:
-    """Return the write that replaces a finished transaction by a tombstone under `state`, which expires at
-    `forget_steady_ms`. `result` is that of a workflow, as JSON. If it is None, the result stays under its own
-    key: with the escapes that it needs in a tombstone, it may be too large for a write."""
+    """Return the write that replaces a finished transaction with a tombstone under `state`, expiring at
+    `forget_steady_ms`. `result` is a workflow's result as JSON. None leaves the result under its own key,
+    since escaping it into the tombstone could exceed the write size limit."""
     transaction = stored.transaction
     gid = transaction.gid
     key = state_key(gid)
@@ -191,8 +191,8 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
 
 
 def deleting_write(stored: Stored) -> Write:
-    """Return the write that deletes all keys of a transaction. If that has finished, combine it with the
-    write of its tombstone."""
+    """Return the write that deletes all keys of a transaction. For a finished transaction, combine it with
+    the tombstone write."""
     gid = stored.transaction.gid
     key = state_key(gid)
     deletes = [*{**indexes(stored.transaction), **stored.indexes}, key]
@@ -209,7 +209,7 @@ def trimmed_range(transaction: Transaction) -> tuple[str, str]:
 
 
 async def forgetting_write(kv: KV, expiry: Item) -> Write:
-    """Return the write that deletes a tombstone under `state`, given its entry in the index of those."""
+    """Return the write that deletes a tombstone under `state`, given its entry in the expiry index."""
     gid = gid_of(expiry.key)
     try:
         revision = state.revision if (state := await kv.get(state_key(gid))) else 0
@@ -235,7 +235,7 @@ def _other_keys(stored: Stored) -> Sequence[str] | None:
 
 
 class Purge(NamedTuple):
-    """The result for one page of a search."""
+    """The result of purging one page of a search."""
 
     purged: list[str]
     """The ids of the transactions that are gone, or would be after a dry run."""
@@ -250,31 +250,31 @@ async def purge(deps: Dependencies, page: Page, *, is_dry_run: bool) -> Purge:
     removable: list[Stored] = []
     kept: list[str] = []
     parents = Parents(deps.kv)
-    for found in {each.gid: each for each in page.transactions}.values():
-        stored = await _reread(deps.kv, found)
+    for transaction in {each.gid: each for each in page.transactions}.values():
+        stored = await _reread(deps.kv, transaction)
         if stored is not None and not stored.indexes:
             continue  # it was removed before
         if stored is None or await _is_needed(deps.kv, stored.transaction, parents):
-            kept.append(found.gid)
+            kept.append(transaction.gid)
         else:
             removable.append(stored)
-    left = set()
+    remaining = set()
     if not is_dry_run:
         try:
             if await remove(deps, removable) < len(removable):
                 for stored in removable:
                     current = await _reread(deps.kv, stored.transaction)
                     if current is None or current.indexes:
-                        left.add(stored.transaction.gid)
+                        remaining.add(stored.transaction.gid)
         except KVUnavailable as error:  # it takes several writes
             raise KVUnavailable(str(error), may_be_applied=True) from error
-    purged = [stored.transaction.gid for stored in removable if stored.transaction.gid not in left]
-    return Purge(purged, [*kept, *sorted(left)], page.next_cursor)
+    purged = [stored.transaction.gid for stored in removable if stored.transaction.gid not in remaining]
+    return Purge(purged, [*kept, *sorted(remaining)], page.next_cursor)
 
 
 async def _is_needed(kv: KV, finished: Transaction, parents: Parents) -> bool:
     """Return whether a transaction has a call in flight, a parent that needs it, or an unfinished parent in
-    another service. A tombstone names no parent, so that one could no longer learn how its child ended."""
+    another service. Tombstones do not record the parent, which could then not read its child's outcome."""
     if finished.running() or await parents.need(finished):
         return True
     try:
@@ -287,7 +287,7 @@ async def _is_needed(kv: KV, finished: Transaction, parents: Parents) -> bool:
 
 
 async def _reread(kv: KV, found: Transaction) -> Stored | None:
-    """Read a transaction again. Return None if it is damaged, or its id no longer names it."""
+    """Reread a transaction. Return None if it is corrupt, gone, or replaced by another with the same id."""
     with suppress(Unreadable):
         stored = await records.read(kv, found.gid)
         if stored is not None and stored.transaction.created_unix_ms == found.created_unix_ms:

@@ -39,17 +39,17 @@ SCAN_INTERVAL_S: Final = 5.0
 QUICK_MS: Final = 10_000
 """Consecutive scans overlap by this much, so they find every transaction that ran for less time."""
 FULL_SCAN_SHARE: Final = 0.01
-"""Full scans take at most this fraction of the time, even if millions of transactions must still be kept."""
+"""Full scans take at most this fraction of the time, even with millions of retained transactions."""
 BATCH: Final = 64
-"""How many records are read before other tasks get a turn."""
+"""How many records to read before yielding to the event loop."""
 REMOVAL_BATCH: Final = 16 * tombstones.SEGMENT_IDS_MAX
 """How many transactions are removed concurrently. A busy coordinator finishes hundreds during one write."""
 YIELD_S: Final = 0.005
 
 SCANS_MISSED: Final = 2
-"""A removal is overdue once a live primary would have scanned for it this often."""
+"""A removal is overdue after this many scan intervals."""
 OVERDUE_BACKOFF_S_MAX: Final = 3_600.0
-"""What cannot be removed, such as a damaged record, stays overdue. It must not keep the cluster busy."""
+"""An unremovable record, such as a corrupt one, stays overdue and must not keep the cluster busy."""
 
 
 async def remove_old(deps: Dependencies, epoch: Epoch, retention_s: int) -> None:
@@ -70,7 +70,7 @@ class _Retention:
         self._retention_ms = retention_ms
         self._epoch = epoch
         self._scanned_until = 0
-        """All transactions that finished before this time are removed, except those that took long."""
+        """All transactions that finished before this time have been removed, except long-running ones."""
         self._full_scan_at = 0.0
         """When the next full scan is due, by the event loop's clock."""
         self._reading_s = 0.0
@@ -126,7 +126,7 @@ class _Retention:
             await asyncio.sleep(YIELD_S)
 
     async def _remove(self, items: Sequence[Item]) -> None:
-        """Remove transactions, given their index entries. The next full scan finds those that are left."""
+        """Remove transactions, given their index entries. The next full scan retries any that are skipped."""
         loop, kv, steady = asyncio.get_running_loop(), self._deps.kv, self._deps.clock.steady
         due: list[Stored] = []
         stale, characters, parents = [], 0, Parents(kv)
@@ -162,10 +162,9 @@ def _expiring(prefix: str, since_ms: int, until_ms: int) -> tuple[str, str]:
 async def watch_removals(deps: Dependencies, membership: Membership, retention_s: int) -> None:
     """Wake the executors whenever a removal is overdue, until cancelled.
 
-    Only the primary executor removes old transactions. But nodes register only
-    when there is work, and idle executors send no heartbeats. So after a restart, or the death of an idle
-    primary, nobody would remove anything. Therefore every idle node looks for removals that are overdue, and
-    then has the executors prove that they are alive.
+    Only the primary executor removes old transactions, but nodes register only when there is work, and idle
+    executors send no heartbeats. After a restart, or the death of an idle primary, nothing would be removed.
+    Every idle node therefore checks for overdue removals, and triggers a liveness check of the executors.
     """
     pause_s = interval_s = min(SCAN_INTERVAL_S, max(retention_s, 1))
     grace_ms = round(SCANS_MISSED * interval_s * 1000)

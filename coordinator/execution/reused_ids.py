@@ -1,18 +1,12 @@
-"""Handles the calls that a barrier refuses because another transaction has had its id (ADR 0048).
+"""Handles calls that a barrier refuses because an earlier transaction used the same id (ADR 0048).
 
-The refused step has done nothing. Other steps may only seem to be done: a participant that compares no
-digests takes them for duplicates. Their compensations would then undo the work of the earlier transaction.
+The refused step had no effect. Other steps may only appear to be done: a participant that does not compare
+digests treats them as duplicates. Compensating them would undo the earlier transaction's work. If that work
+is still in effect, the transaction is flagged and does not finish until an operator has seen it. The refusal
+and the flag are stored in one write, so after a crash the call is retried and refused again.
 
 If that work stands, the transaction does not end until an operator has seen it. A refusal and its flag are
 stored in one write, so after a crash the call is retried and refused again.
-
-    who is refused                              status     the call
-    ------------------------------------------  ---------  ---------------------------------------
-    a saga that has other steps to compensate   submitted  is retried, even if no work stands
-    any other saga                              aborting   is over; `coordinator.models.saga` waits
-    a message's sender or check-back            prepared   the check-back is retried
-    a message's step, a confirm or a cancel     unchanged  is retried
-    a look-up (`redeliveries.py`)               submitted  is retried
 """
 
 from __future__ import annotations
@@ -25,7 +19,7 @@ from quorumlog._protocol.refusals import BEFORE_RESTORE, ID_REUSED, NO_WORK_STAN
 
 
 def is_reuse(transaction: Transaction, refusal: Refusal) -> bool:
-    """Return whether a refusal says that another transaction has had this id."""
+    """Return whether a refusal reports that the id was reused."""
     if transaction.model == "tcc":  # each branch has its own digest
         return refusal.is_id_reused
     if transaction.restored_unix_s and transaction.status is Status.ABORTING and refusal.is_before_restore:
@@ -37,7 +31,7 @@ def is_reuse(transaction: Transaction, refusal: Refusal) -> bool:
 
 
 def refuse(transaction: Transaction, key: CallKey, refusal: Refusal) -> CallStatus:
-    """Handle such a refusal before it is recorded. Return the new status of the call."""
+    """Handle an id-reuse refusal before it is recorded. Return the call's new status."""
     if transaction.earlier_digest and key.op in LOOKED_UP_OPS:
         _flag_look_up(transaction, key, refusal)
         return CallStatus.PREPARED
@@ -56,7 +50,8 @@ def refuse(transaction: Transaction, key: CallKey, refusal: Refusal) -> CallStat
 
 
 def hold_message(transaction: Transaction, reason: str) -> bool:
-    """Flag a message whose sender aborts it because earlier work stands. Return whether it must wait."""
+    """Flag a message whose sender aborts it because earlier work is in effect. Return whether it
+    must wait."""
     if transaction.model != "msg":
         return False
     refusal = Refusal.parse(reason)
@@ -66,9 +61,9 @@ def hold_message(transaction: Transaction, reason: str) -> bool:
 
 
 def keep_finding(transaction: Transaction) -> None:
-    """Add to the reason of a rollback that earlier work may stand, if the transaction is flagged for that.
+    """If the transaction is flagged, add to its rollback reason that earlier work may still be in effect.
 
-    The flag ends with the transaction, but its initiator may retry later, and reads the reason.
+    The flag is cleared when the transaction finishes, but an initiator that retries later reads the reason.
     """
     flag, reason = Refusal.parse(transaction.last_error), Refusal.parse(transaction.rollback_reason)
     if transaction.status is Status.ABORTING and flag.work_may_stand and not reason.work_may_stand:
@@ -76,7 +71,7 @@ def keep_finding(transaction: Transaction) -> None:
 
 
 def _flag(transaction: Transaction, key: CallKey, refusal: Refusal, *, can_roll_back: bool = False) -> None:
-    """Tell an operator of such a refusal, and what to do."""
+    """Flag the transaction for an operator, with the refusal and recovery instructions."""
     if not transaction.status.is_final:
         stop, rollback = (tx_command(verb, "ID", options="--reason TEXT") for verb in ("stop", "rollback"))
         transaction.last_error = (
@@ -87,7 +82,7 @@ def _flag(transaction: Transaction, key: CallKey, refusal: Refusal, *, can_roll_
 
 
 def _flag_look_up(transaction: Transaction, key: CallKey, refusal: Refusal) -> None:
-    """Tell an operator that the earlier attempt has not done a step, unless it may have done its fallback."""
+    """Flag a step that the earlier attempt did not execute, unless that attempt may have run its fallback."""
     branch = transaction.branch(key.branch_id)
     if transaction.status.is_final or (key.op == "then" and branch and "instead" in branch.urls):
         return
@@ -110,7 +105,8 @@ def _finding(refusal: Refusal) -> str:
 
 
 def _has_operator_decided(saga: Transaction, key: CallKey) -> bool:
-    """Return whether the saga was flagged for this step before. Only an operator rolls such a saga back."""
+    """Return whether the saga was already flagged for this step. Only an operator can roll back
+    such a saga."""
     action = saga.call(CallKey(key.branch_id, "action"))
     was_flagged = action.last_result is Result.REFUSED and action.status is not CallStatus.FAILED
     return was_flagged and saga.status is Status.ABORTING

@@ -33,7 +33,6 @@ class _Entry:
     """A transaction's entry in an index of pending work (`keys.PENDING`)."""
 
     key: str
-    """The key of its index entry."""
     due: int
     revision: int
     """The revision of the write that set `due`."""
@@ -55,14 +54,14 @@ class TimerQueue:
         self._stored: dict[str, _Entry] = {}
         """The entries by transaction id."""
         self._next: dict[str, int] = {}
-        """When to run each transaction next. This is later than the stored time if its last runner found that
-        nothing can be done before."""
+        """When to run each transaction next. Later than the stored time if its last runner found nothing to
+        do before then."""
         self._heap: list[tuple[int, str]] = []
         """A heap of those times for this node's own transactions. Stale entries are skipped when read."""
         self._taken: dict[str, int] = {}
         """The taken transactions, each with the revision of its entry at the time it was taken."""
         self._stale: set[str] = set()
-        """The taken transactions that `reschedule` has missed."""
+        """The transactions that `reschedule` skipped because they were taken."""
         self.updates = 0
         """Counts the updates of entries. It reveals activity even if the queue is empty again."""
         self.changed = asyncio.Event()
@@ -82,20 +81,19 @@ class TimerQueue:
         return [self._stored[gid].key] if gid in self._stored else []
 
     def compare(self, gid: str, indexes: Mapping[str, bytes]) -> None:
-        """Compare a transaction's entry, if it has one, with those that belong to its state."""
+        """Check a transaction's queue entry, if any, against the index entries that its state implies."""
         entry = self._stored.get(gid)
         if entry is not None and indexes.get(entry.key) != b"%d" % entry.due:
             self.on_inconsistent(gid)
 
     def by_status(self) -> dict[Status, int]:
         """Return how many transactions have each unfinished status."""
-        found = Counter(
+        counts = Counter(
             entry.key.removeprefix(keys.STATUS).partition("/")[0] for entry in self._stored.values()
         )
-        return {status: found[status] for status in Status if not status.is_final}
+        return {status: counts[status] for status in Status if not status.is_final}
 
     async def load(self) -> None:
-        """Read the whole timer queue from the store."""
         items = [item for index in keys.PENDING for item in await self._kv.range(index, prefix_end(index))]
         for gid in self._stored.keys() - {keys.gid_of(item.key) for item in items}:
             self.on_inconsistent(gid)
@@ -105,7 +103,7 @@ class TimerQueue:
         self._owners.clear()
         for number, item in enumerate(items):
             gid = keys.gid_of(item.key)
-            with suppress(Unreadable):  # the primary gets it
+            with suppress(Unreadable):  # an unreadable transaction goes to the primary
                 state = await self._kv.get(keys.state_key(gid))
                 if state is None:
                     self.on_inconsistent(gid)
@@ -204,8 +202,8 @@ class TimerQueue:
             self._set(gid, 0)
 
     def reschedule(self, now: int) -> None:
-        """Run the submitted transactions that wait for a later time, so that they compute that time again.
-        Running one too early is harmless: its runner finds nothing to do."""
+        """Run the submitted transactions that are scheduled for later, so that they recompute their due time.
+        Running a transaction early is harmless: its runner finds nothing to do."""
         submitted = keys.status_prefix(Status.SUBMITTED)
         self._stale.update(self._taken)
         for gid, entry in self._stored.items():

@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 SCAN_SHARE: Final = 0.1
 PAUSE_S_MAX: Final = 60.0
-"""Each scan also reads all that were trimmed before, so a long one is followed by a longer pause."""
+"""Each scan rereads all previously trimmed transactions, so a long scan is followed by a longer pause."""
 
 
 class Trimmer:
@@ -81,7 +81,7 @@ class Trimmer:
         return count
 
     async def _to_trim(self, gid: str, parents: Parents) -> tuple[str, str] | None:
-        """Return the range of keys that a transaction no longer needs; None if it must stay as it is."""
+        """Return the key range that a transaction no longer needs; None if it must not be trimmed."""
         try:
             stored, state = await records.read(self._kv, gid), await self._kv.get(keys.state_key(gid))
         except (encoding.UnknownVersion, Unreadable):
@@ -93,14 +93,14 @@ class Trimmer:
         if finished_ms + self._retention_s * 1000 > self._deps.clock.steady.at_least():
             return None
         (as_stored,) = await self._kv.range(state.key, prefix_end(keys.GROUP), limit=1) or [state]
-        if packing.is_packed(as_stored.value):  # it has moved here from our own store, and has only this key
+        if packing.is_packed(as_stored.value):  # migrated from our own store: this is its only key
             return None
         fields = encoding.decode(state.value)
         may_trim = encoding.is_over(fields) and survives_trimming(fields, transaction)
         return trimmed_range(transaction) if may_trim else None
 
     async def _forget(self) -> int:
-        """Delete the expired tombstones. Return their number."""
+        """Delete the expired tombstones, and return their count."""
         now, count = self._deps.clock.steady.at_least(), 0
         async for segments in self._read(keys.REMOVED, keys.timed_key(keys.REMOVED, now, ""), SEGMENTS_BATCH):
             await self._delete([(each.key, each.key + "\0") for each in segments])

@@ -1,1 +1,1 @@
-"""The code that reads only old stored forms."""
+"""Readers and converters for legacy storage formats."""

@@ -1,10 +1,10 @@
-"""Converts a workflow without a journal, and reads what it stored before.
+"""Converts a legacy workflow, which has no journal, and reads its existing records.
 
     quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, as for the workflows of DTM's clients
     quorumlog/tx/service/NAME/event/GID/EVENT    its mailbox: an event that was sent to it
 
-These keys stay as they are, and the journal's first entry, `converted`, stands for them. Only a worker can
-turn them into entries (`quorumlog.workflows.migrations`), so it asks for them with the command `history`.
+These keys are left in place, and the journal's first entry, `converted`, refers to them. Only a worker can
+turn them into entries (`quorumlog.workflows.migrations`). It fetches them with the `history` command.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Completes the index of transactions by model, once.
+"""One-time backfill of the index of transactions by model.
 
-A transaction whose request lacks `listed` may have no entry there, and the store may have entries of removed
-transactions. So the primary executor compares the index with the status index, corrects it, and sets the key
-`models`. Until then, searches by model do not use the index. A new cluster makes the same comparison.
+A transaction whose request lacks `listed` may have no entry, and the index may have entries for removed
+transactions. The primary executor compares the index with the status index, corrects it, and sets the key
+`models`. Until then, searches by model do not use the index. A new cluster runs the same comparison.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ async def _correct(positions: list[str], kv: KV, epoch: Epoch) -> None:
 
 
 async def _correction(kv: KV, position: str) -> Write:
-    """Return the write that adds a missing entry, or deletes that of a transaction that is gone."""
+    """Return the write that adds a missing entry, or deletes the entry of a removed transaction."""
     gid = keys.gid_of(position)
     try:
         stored = await records.read(kv, gid)

@@ -1,4 +1,4 @@
-"""Derives the fields that old records of transactions lack."""
+"""Derives the fields that are missing from old transaction records."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from coordinator.transaction import STOPPED_REASON, Effects, Status, Transaction
 
 
 def is_stopped(state: Mapping[str, Any]) -> bool:
-    """Return whether an operator has stopped a transaction. In a tombstone without `stopped`, only the reason
-    says so."""
+    """Return whether an operator stopped a transaction. For a tombstone without `stopped`, use the reason."""
     return bool(state.get("stopped", "calls" not in state and state["reason"] == STOPPED_REASON))
 
 
 def complete(transaction: Transaction) -> Transaction:
-    """Fill in what the stored state and request of a transaction have left out."""
+    """Fill in the fields that are missing from a transaction's stored state and request."""
     if transaction.model == "workflow" and not transaction.service:
         transaction.service = _service_in_call(transaction.custom_data)
     if transaction.status is Status.FAILED and not transaction.effects:
@@ -40,6 +39,6 @@ def has_model_entry(request: Mapping[str, Any]) -> bool:
 
 
 def survives_trimming(state: Mapping[str, Any], transaction: Transaction) -> bool:
-    """Return whether a finished state names the service, which decides who may read the outcome. Otherwise
-    only the request does, and must stay."""
+    """Return whether a finished state records the service, which controls access to the outcome. If not, only
+    the request records it, and the request must be kept."""
     return bool(state.get("service", "") == transaction.service)

@@ -16,13 +16,13 @@ from quorumlog._protocol.refusals import Refusal
 
 
 class Model(Protocol):
-    """The interface of each module in this package. Call `advance` first, then the others with the same
-    `now`."""
+    """The interface of each model module. Call `advance` first, then the other functions with the
+    same `now`."""
 
     @property
     def REFUSABLE_OPS(self) -> frozenset[str]:
-        """The operations that a participant may refuse. If it refuses any other, that is a failure, and the
-        call is retried."""
+        """The operations that a participant may refuse. Refusing any other operation counts as a failure, and
+        the call is retried."""
         ...
 
     def advance(self, transaction: Transaction, now: int) -> None:
@@ -36,13 +36,13 @@ class Model(Protocol):
         ...
 
     def deadline(self, transaction: Transaction, now: int) -> int | None:
-        """Return when the passing of time alone will change the result of `advance` or `next_calls`; None
-        if it never will."""
+        """Return the time at which `advance` or `next_calls` changes its result without any event; None if
+        never."""
         ...
 
     def effects(self, transaction: Transaction) -> Effects:
-        """Return what a finished rollback has left. That is NONE only if every call that may have had an
-        effect was refused, or its compensation has run."""
+        """Return the effects that remain after a rollback. NONE only if every call that may have had an
+        effect was refused or compensated."""
         ...
 
 
@@ -57,7 +57,7 @@ MODELS: Final[Mapping[str, Model]] = {
 
 
 def effects_of(failed: Transaction) -> Effects:
-    """Return what is left of the work under the id of a transaction that has failed."""
+    """Return the effects that remain under a failed transaction's id."""
     if failed.is_stopped or Refusal.parse(failed.rollback_reason).work_may_stand:
         return Effects.UNEXPECTED
     return failed.effects or MODELS[failed.model].effects(failed)

@@ -28,7 +28,7 @@ CHECK_BACKS: Final = (CHECK_BACK, CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
 (`coordinator.execution.message_attempts`)."""
 REFUSABLE_OPS: Final = frozenset({CHECK_BACK.op})
 DEFAULT_TIMEOUT_S: Final = 35
-"""How long the initiator has to decide before it is asked."""
+"""How long the initiator has to decide before the check-back."""
 
 
 def advance(transaction: Transaction, now: int) -> None:

@@ -19,7 +19,7 @@ class Cycle(ValueError):
 
 
 def sequential(count: int) -> Orders:
-    """Return the order in which each step waits for the one before it."""
+    """Return the dependencies of a sequential saga."""
     return {step: (step - 1,) for step in range(1, count)}
 
 
@@ -27,7 +27,7 @@ def in_order(orders: Orders, count: int) -> Sequence[int]:
     """Return all steps in topological order: each after those that it waits for. Raises Cycle."""
     if all(max(earlier, default=-1) < step for step, earlier in orders.items()):
         return range(count)  # the usual case: already sorted
-    found: list[int] = []
+    ordered: list[int] = []
     placed: set[int] = set()
     seen: set[int] = set()
     pending = [*reversed(range(count))]
@@ -38,13 +38,13 @@ def in_order(orders: Orders, count: int) -> Sequence[int]:
             pending.pop()
         elif placed.issuperset(earlier):
             placed.add(step)
-            found.append(step)
+            ordered.append(step)
         elif step in seen:
             raise Cycle(_cycle(orders, placed, step))
         else:
             seen.add(step)
             pending += {*earlier} - placed
-    return found
+    return ordered
 
 
 def _cycle(orders: Orders, placed: Collection[int], step: int) -> str:
@@ -83,9 +83,9 @@ def simplified(orders: Orders, count: int) -> Mapping[int, tuple[int, ...]]:
 
 
 def _bits(number: int) -> tuple[int, ...]:
-    found = []
+    positions = []
     while number:
         lowest = number & -number
-        found.append(lowest.bit_length() - 1)
+        positions.append(lowest.bit_length() - 1)
         number ^= lowest
-    return tuple(found)
+    return tuple(positions)

@@ -1,11 +1,11 @@
-"""Plans: a set of calls with the dependencies between them. Every model builds one for the direction, forward
-or back, that a transaction is going in.
+"""Plans: sets of calls with dependencies. Each model builds a plan for a transaction's current direction,
+forward or rollback.
 
-An operation with an empty URL is done without a call, but only after its dependencies. The compensation of a
-skipped action is done ahead of its turn, so those that wait for it also wait for its dependencies.
+An operation with an empty URL completes without a call, but only after its dependencies. The compensation of
+a skipped action completes early, so its dependents also wait for its dependencies.
 
-A transaction may have a thousand steps, and its model is asked several times for each. So the transaction
-keeps its plans, and how far they have got. A step then costs the same however many there are.
+A transaction may have a thousand steps, and its model is queried several times per step. The transaction
+therefore caches its plans and their progress, which keeps the cost per step constant.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 PLANS_KEPT: Final = 64
 """Most transactions have a few steps with the same ids, so they share their plans."""
 UNTRIED_MAX: Final = 40
-"""The most untried calls to one URL that `complete` offers at a time, so that no step scans a thousand. It
-exceeds the slots of a route (`coordinator.participants.admission`), so it delays none."""
+"""The limit on untried calls per URL that `complete` exposes at a time, so that no step scans a thousand. It
+exceeds a route's slots (`coordinator.participants.admission`), so it delays no call."""
 
 
 class Plan(NamedTuple):
@@ -94,19 +94,19 @@ def complete(transaction: Transaction, planner: Planner) -> bool:
 
 @dataclass(slots=True)
 class _Progress:
-    """A topological sort of a plan, paused at the calls that were unfinished at the last `complete`. It names
-    calls by their positions in the plan.
+    """A topological sort of a plan, paused at the calls that were unfinished at the last `complete`. Calls
+    are identified by their positions in the plan.
 
-    `ready` does not advance it, so a caller may ask what would follow if a call succeeded.
+    `ready` does not advance the sort, so a caller can test what would follow if a call succeeded.
     """
 
     calls: list[CallKey]
     after: dict[int, list[int]]
-    """The calls that wait for a call."""
+    """The dependents of each call."""
     waits: dict[int, int]
-    """For how many others a call still waits."""
+    """The number of unfinished dependencies of each call."""
     front: list[int]
-    """The unfinished calls that wait for none, except those in `held`."""
+    """The unfinished calls with no pending dependencies, except those in `held`."""
     held: dict[str, list[int]]
     """By URL, a heap of the calls beyond `UNTRIED_MAX`."""
 
@@ -128,7 +128,7 @@ class _Progress:
         """Return what `front` would be now, and the entries of `waits` that would change."""
         reached, front = [*self.front], []
         waits: dict[int, int] = {}
-        for position in reached:  # it grows
+        for position in reached:  # the list grows during iteration
             if not is_done(self.calls[position]):
                 front.append(position)
                 continue

@@ -26,9 +26,9 @@ from coordinator.transaction import Call, CallKey, CallStatus, Effects, Result, 
 REFUSABLE_OPS: Final = frozenset({"action"})
 FAILURES_BEFORE_FALLBACK: Final = 3
 HELD_MS: Final = 24 * 3600 * 1000
-"""How long a saga sleeps that only an operator can end. Every unfinished transaction needs a due time."""
+"""How long a saga sleeps while it waits for an operator. Every unfinished transaction needs a due time."""
 IN_FLIGHT: Final = -1
-"""A dependency that is never done. It holds a compensation back while its own action is in flight."""
+"""A dependency that never completes. It blocks a compensation while its action is in flight."""
 
 
 def advance(transaction: Transaction, now: int) -> None:
@@ -81,7 +81,7 @@ def effects(transaction: Transaction) -> Effects:
         if (branch.urls.get("action") or branch.urls.get("compensate")) and not branch.is_check
     ]
     begun = {step for step in steps if _may_have_had_effect(transaction.call(CallKey(step, "action")))}
-    if transaction.restored_unix_s:  # a lost attempt may have begun them, and only their barriers can tell
+    if transaction.restored_unix_s:  # a lost attempt may have started steps; only barriers know
         if not steps:
             return Effects.UNEXPECTED
         begun.update(steps if transaction.options.concurrent else steps[:1])
@@ -106,7 +106,8 @@ def _is_undone(transaction: Transaction, step: str) -> bool:
 
 
 def _reason_to_abort(transaction: Transaction, now: int) -> str | None:
-    """Return why the saga must be rolled back, in the words that DTM's clients know; None if it need not."""
+    """Return the rollback reason, in the wording that DTM's clients expect; None if there is no reason to
+    abort."""
     options = transaction.options
     if transaction.last_error:  # only an operator may roll it back (`coordinator.execution.reused_ids`)
         return None
@@ -139,8 +140,8 @@ def _follow_ups(transaction: Transaction) -> Plan:
 
 
 def _complete_follow_ups(transaction: Transaction) -> bool:
-    """Give up follow-up calls that have a fallback, and were refused or have failed too often. Return whether
-    all follow-up calls are done."""
+    """Abandon follow-up calls that have a fallback and were refused or failed too often. Return whether all
+    follow-up calls are done."""
     for branch in transaction.branches:
         if "instead" in branch.urls:
             call = transaction.call(CallKey(branch.branch_id, "then"))

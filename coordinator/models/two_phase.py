@@ -52,7 +52,7 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 def effects(transaction: Transaction) -> Effects:
     rollbacks = _rollbacks(transaction).calls.values()
-    if transaction.restored_unix_s and not rollbacks:  # only a barrier could tell what a lost attempt did
+    if transaction.restored_unix_s and not rollbacks:  # only a barrier knows what a lost attempt did
         return Effects.UNEXPECTED
     unmade = [key for key in rollbacks if not transaction.call(key).has_run]
     if any(map(transaction.url, unmade)):  # an operator has skipped it

@@ -50,7 +50,7 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 
 def effects(transaction: Transaction) -> Effects:
-    """Assume that work may remain. Only a journal can show what a workflow has left
+    """Assume that effects may remain. Only a journal can show a workflow's effects
     (`quorumlog._protocol.effects`)."""
     return Effects.POSSIBLE
 

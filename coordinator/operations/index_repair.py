@@ -1,6 +1,6 @@
-"""Makes the indexes agree with a transaction's state again, after an operator has changed records by hand.
+"""Repairs a transaction's index entries after an operator has edited records by hand.
 
-The coordinator changes a state and its index entries in one write. A repair changes single keys:
+The coordinator updates a state and its index entries atomically, but a manual edit changes single keys:
 
     the operator                       without this module                    so it
     ---------------------------------  -------------------------------------  ------------------------------
@@ -8,7 +8,7 @@ The coordinator changes a state and its index entries in one write. A repair cha
     changes the status, adds an entry  a runner would find no work, forever   writes the right entries
     deletes the state                  the same, and workers would ask for it deletes the remaining records
 
-Every node does this for what it notices. The writes are conditional on the state, so they may race.
+Every node repairs the inconsistencies it notices. Races are safe: the writes are conditional on the state.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from coordinator.workflows.index import Index
 logger = logging.getLogger(__name__)
 
 DELAY_S: Final = 1.0
-"""The wait before each round of checks. It also gives a repair of several keys the time to finish."""
+"""The delay before each round of checks. It also lets a multi-key manual repair finish."""
 BATCH: Final = 64
 """How many transactions are checked concurrently, before a short sleep lets other tasks run."""
 YIELD_S: Final = 0.005
@@ -51,7 +51,7 @@ class IndexRepair:
         self._timers = timers
         self._index = index
         self._suspects: set[str] = set()
-        """The transactions to check. There are no more than have been unfinished, or changed by hand."""
+        """The transactions to check. Bounded by the number that were unfinished or edited by hand."""
         self._wake = asyncio.Event()
         timers.on_inconsistent = self.suspect
 
@@ -61,8 +61,8 @@ class IndexRepair:
         self._wake.set()
 
     def receive(self, states: Sequence[Change], entries: Sequence[Change]) -> None:
-        """Look for changes that did not come with their counterpart. `entries` are those of the indexes of
-        pending work. The timer queue must have received all of them first."""
+        """Detect state changes without a matching index change, and vice versa. `entries` are changes to the
+        pending-work indexes. The timer queue must have received all changes first."""
         with_state, with_entry = {*map(_revision, states)}, {*map(_revision, entries)}
         for key, state, revision in states:
             if state is None or revision not in with_entry:
@@ -93,25 +93,26 @@ class IndexRepair:
             self.suspect(gid)
 
     async def _correction(self, gid: str) -> Write:
-        """Return the write that corrects the indexes of a transaction. It has no operations if they are
-        right."""
+        """Return the write that corrects a transaction's indexes; empty if they are already correct."""
         kv, state_key = self._kv, keys.state_key(gid)
         state, stored = await kv.get(state_key), await records.read(kv, gid)
         conditions = {state_key: state.revision if state else 0}
         wanted, timed = {} if stored is None else stored.indexes, self._timers.entry_keys(gid)
         positions = {"/".join(key.split("/")[-2:]) for key in (*wanted, *timed)}
         possible = {*wanted, *(index + position for index in _INDEXES for position in positions)}
-        found = {key: item.value for key in sorted(possible) if (item := await kv.get(key))}
+        existing = {key: item.value for key in sorted(possible) if (item := await kv.get(key))}
         puts = {
             key: value
             for key, value in wanted.items()
             # A stray entry may have displaced the right one in the timer queues.
-            if found.get(key) != value or (key.startswith(keys.PENDING) and key not in timed)
+            if existing.get(key) != value or (key.startswith(keys.PENDING) and key not in timed)
         }
         if puts and state:
             puts[state_key] = state.value  # the timer queues learn the owner from it
         # A transaction without `listed` may have an entry by model that `wanted` lacks.
-        deletes = [key for key in found if key not in wanted and not (stored and key.startswith(keys.MODEL))]
+        deletes = [
+            key for key in existing if key not in wanted and not (stored and key.startswith(keys.MODEL))
+        ]
         if (stored is None or stored.transaction.status.is_final) and (run := self._index.find(gid)):
             deletes.append(workflows.run_key(run[0], gid))
         rest = [] if state else [(keys.group(gid), prefix_end(keys.group(gid)))]
@@ -119,10 +120,10 @@ class IndexRepair:
 
 
 async def estimated_clock(kv: KV, unix_ms: int) -> int:
-    """Return a time for a clock whose record is lost; 0 if no transaction is unfinished.
+    """Estimate the clock after its record was lost; 0 if no transaction is unfinished.
 
-    If it began again at 0, all timers would be late by its former value. So assume that it has been running
-    since the newest unfinished transaction began.
+    Restarting at 0 would delay every timer by the clock's former value. Instead, assume that the clock has
+    been running since the newest unfinished transaction began.
     """
     newest = []
     for index in keys.PENDING:

@@ -1,11 +1,12 @@
 """Registers the branches of TCC and XA transactions.
 
-A registration changes the state of its transaction with a compare-and-swap, so that no decision can miss a
-branch. Of concurrent writes, only one would succeed. So a node combines its registrations for one transaction
-into one write, and those that arrive meanwhile share the next. Each is accepted or refused on its own.
+A registration updates the transaction's state with a compare-and-swap, so that no decision can miss a branch.
+Concurrent writes would conflict, so a node batches its registrations for a transaction into one write, and
+later arrivals share the next write. Each registration is accepted or rejected individually.
 
-No request is answered before its write has ended. If the request that writes for the others is cancelled, the
-next one takes over. Registrations are idempotent, so it does not matter whether that write was applied.
+No request gets a response before its write completes. If the request that is writing the batch is cancelled,
+the next request takes over. Registrations are idempotent, so it does not matter whether the cancelled write
+was applied.
 """
 
 from __future__ import annotations
@@ -48,29 +49,29 @@ class _Queue:
 
 class Registrations:
     def __init__(self, store: Callable[[str, Change, Mapping[str, bytes]], Awaitable[None]]) -> None:
-        """Write with `store`, which applies a change to a transaction, and writes the result together with
-        further keys, which the change may fill in."""
+        """`store` applies a change to a transaction, and writes the result together with additional keys that
+        the change may fill in."""
         self._store = store
         self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
 
     async def register(self, gid: str, branch: Branch, add: Change) -> None:
         """Store a branch if `add` adds it to the transaction. Raises CoordinatorError."""
         queue = self._queues.setdefault(gid, _Queue())
-        own = _Registration(*records.branch_put(gid, branch), add)
-        queue.registrations.append(own)
+        registration = _Registration(*records.branch_put(gid, branch), add)
+        queue.registrations.append(registration)
         try:
             async with queue.writer:
-                if not own.is_done:  # the lock is fair, so it is the first that waits
-                    await asyncio.sleep(0)  # requests that arrived together with it join
+                if not registration.is_done:  # the lock is fair, so this is the oldest pending one
+                    await asyncio.sleep(0)  # let simultaneous requests join the batch
                     await self._write(gid, _next_batch(queue.registrations))
         finally:
-            queue.registrations.remove(own)
-        assert own.is_done
-        if own.error is not None:
-            raise own.error
+            queue.registrations.remove(registration)
+        assert registration.is_done
+        if registration.error is not None:
+            raise registration.error
 
     async def _write(self, gid: str, registrations: Iterable[_Registration]) -> None:
-        batch = sorted(registrations, key=attrgetter("key"))  # as a range returns those of one revision
+        batch = sorted(registrations, key=attrgetter("key"))  # the order of a range read within a revision
         puts: dict[str, bytes] = {}
 
         def add_all(transaction: Transaction) -> bool:
@@ -87,15 +88,15 @@ class Registrations:
         try:
             await self._store(gid, add_all, puts)
         except CoordinatorError as error:
-            for each in batch:  # even a refusal may rest on a branch that was not stored
+            for each in batch:  # even a rejection may depend on a branch that was not stored
                 each.error = error
         for each in batch:
             each.is_done = True
 
 
 def _next_batch(registrations: Iterable[_Registration]) -> Iterator[_Registration]:
-    """Yield the waiting registrations that fit into a write. A large one is written alone, so that the store
-    refuses no other because of it."""
+    """Yield the pending registrations that fit in one write. A large one is written alone, so that its
+    rejection affects no others."""
     size_bytes = 0
     for count, each in enumerate(each for each in registrations if not each.is_done):
         size_bytes += len(each.key) + len(each.value)

@@ -1,4 +1,4 @@
-"""What an operator can do about a single call that blocks a transaction.
+"""Operator repairs for a single call that blocks a transaction.
 
 skip        treat the call as not needed. A skipped action is not compensated in a rollback
 done        treat the call as done, because its work was done by hand. A rollback compensates it as usual
@@ -35,7 +35,7 @@ def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
 def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
     _finish(transaction, key, unix_ms)
     if key.op in _ROLLBACK_OPS:
-        transaction.calls[key].last_result = Result.DONE  # unlike a skipped one, it has run
+        transaction.calls[key].last_result = Result.DONE  # unlike a skipped call, it has run
 
 
 def redirect(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:

@@ -1,16 +1,16 @@
-"""Prepares the transactions in a backup for being resumed.
+"""Prepares the transactions of a restored backup for resumption.
 
-The original cluster went on after the backup, and may have made any call that was still to come. Making it
-again is harmless. But a saga that is rolled back compensates only the steps that it knows to have begun, and
-would leave the others done. So their actions are recorded as lost: they may have been made.
+The original cluster kept running after the backup, and may have made any pending call. Repeating a call is
+harmless, but a saga's rollback compensates only the steps known to have started. The remaining actions are
+therefore recorded as lost, meaning that they may have run.
 
-What the original cluster has decided is not known either. A participant's barrier rejects the opposite
-decision, and the transaction then needs attention (`coordinator.execution.outcomes`).
+The original cluster's decisions are also unknown. A participant's barrier rejects the opposite decision, and
+the transaction then needs attention (`coordinator.execution.outcomes`).
 
-No rollback reaches the later branches of a block, the follow-up calls of a saga, or the later steps of a
-workflow. So these transactions are marked: whatever a rollback does, their work may be committed.
+A rollback cannot undo a block's later branches, a saga's follow-up calls, or a workflow's later steps. Such
+transactions are marked as possibly committed, even if they roll back.
 
-Only its worker can ask the barriers of a workflow. So workflows get holds (`quorumlog._protocol.holds`).
+Only a workflow's worker can query its barriers, so workflows are put on hold (`quorumlog._protocol.holds`).
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from quorumlog._protocol import holds
 logger = logging.getLogger(__name__)
 
 REDELIVERY_S: Final = 8 * 86_400
-"""For this long after a restore, a new transaction may repeat a lost one. By default, the cluster would have
-forgotten that id by then."""
+"""For this long after a restore, a new transaction may repeat a lost one. With default retention, the lost id
+would have expired by then."""
 BATCH: Final = 64
 """How many transactions are written concurrently."""
 
 
 async def prepare(kv: KV, format_revision: int) -> None:
-    """Record the remaining actions of all running sagas as lost, and hold all workflows. This is idempotent,
-    and changes nothing once the key `format` has another revision, as it does when they are resumed."""
+    """Record the remaining actions of all running sagas as lost, and put all workflows on hold. This is
+    idempotent, and has no effect once the `format` key's revision changes, which happens on resume."""
     is_paused = Write({keys.FORMAT: format_revision})
     for status in (Status.PREPARED, Status.SUBMITTED, Status.ABORTING):
         first = keys.status_prefix(status)
@@ -49,9 +49,9 @@ async def prepare(kv: KV, format_revision: int) -> None:
 
 
 async def describe(kv: KV, newest: Sequence[Transaction], previous: Restore, now_unix_ms: int) -> Restore:
-    """Return the restore that is resumed now. `newest` has the backup's last transaction, if there is one.
+    """Describe the restore being resumed. `newest` holds the backup's last transaction, if any.
 
-    It includes the losses of a recent one, since a relay may not have run between the two.
+    The loss window also covers a recent earlier restore, since a relay may not have run between the two.
     """
     clock = await kv.get(keys.CLOCK_UNIX)
     times = [encoding.decode(clock.value) if clock else 0, *(each.created_unix_ms for each in newest)]

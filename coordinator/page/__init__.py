@@ -10,8 +10,8 @@ _STATIC: Final = Path(__file__).parent / "static"
 _MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 
 HEADERS: Final = {
-    # Nothing is loaded from other servers, and only these files run, not a script that somebody has
-    # written into the id of a transaction.
+    # Load nothing from other servers, and run only these files, so that a script injected through a
+    # transaction id cannot execute.
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",

@@ -1,1 +1,1 @@
-"""The services that take part in transactions: which of them the coordinator may call, when, and how."""
+"""The client side of participants: which services the coordinator may call, when, and how."""

@@ -71,7 +71,8 @@ class Throttle:
     """
 
     def __init__(self, now: Callable[[], float], on_refill: Callable[[], None]) -> None:
-        """Call `on_refill` at the start of an interval if a permit was requested in the previous one."""
+        """`on_refill` is called at the start of an interval if a permit was requested in the previous
+        interval."""
         self._now = now
         self._on_refill = on_refill
         self._limit = self._left = 1
@@ -147,7 +148,7 @@ class _Route:
 
 
 class Slot:
-    """The permission to make one call, until `release`."""
+    """A permit for one call, held until `release`."""
 
     __slots__ = ("_generations", "_owner", "_route")
 
@@ -167,7 +168,7 @@ class Slot:
         counts_for_address = address.limit.release(self._generations[0])
         counts_for_route = route.limit.release(self._generations[1])
         if answer is not None:
-            # An unclear answer may be due to one customer's data, which must not hold up the others.
+            # An unclear response may be caused by one customer's data, which must not block other customers.
             has_failed = answer.result in _FAILURES and not answer.is_unclear
             if has_failed and not answer.was_sent:
                 if counts_for_address:
@@ -193,8 +194,8 @@ class Admission:
         jitter: Callable[[], float] = random.random,
         slots: int | None = None,
     ) -> None:
-        """Start with no participants. `now` returns seconds, and `jitter` numbers in [0, 1). `slots` limits
-        the calls in flight from this process; the default is the size of its connection pool."""
+        """`now` returns seconds, and `jitter` a number in [0, 1). `slots` limits this process's calls in
+        flight, and defaults to the size of its connection pool."""
         self._clocks = Clocks(now, unix_ms, jitter)
         self._free = calls_max() if slots is None else slots
         self._addresses: dict[str, _Address] = {}
@@ -255,7 +256,7 @@ class Admission:
         return self.admit(gid, [url])[0]
 
     def inherit(self, participants: Iterable[Participant]) -> None:
-        """Adopt the open breakers of an executor that has gone, unless its failures have expired."""
+        """Adopt the open breakers of a departed executor, unless its failures have expired."""
         recent_unix_ms = self._clocks.unix_ms() - FAILURE_EXPIRY_S * 1000
         for known in participants:
             if known.failing_since_unix_ms and known.paused_until_unix_ms > recent_unix_ms:
@@ -288,7 +289,6 @@ class Admission:
         return left
 
     def __contains__(self, gid: str) -> bool:
-        """Return whether a transaction is queued, or has a reserved slot."""
         return gid in self._queued_at
 
     @property

@@ -57,9 +57,8 @@ _SENSITIVE: Final = tuple(
         "2002::/16",
     )
 )
-"""Networks that hardly ever host participants, and where a call could leak secrets or do damage. Only a rule
-for a network inside one of these allows them; a host name does not, nor does a network as wide as
-0.0.0.0/0."""
+"""Networks that rarely host participants, and where a call could leak secrets or cause harm. Only a rule for
+a subnet of one of these allows them. Host name rules and wider networks such as 0.0.0.0/0 do not."""
 
 _ENTRY: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<host>[^\[\]:]*))(?::(?P<ports>[^:]*))?")
 _PORTS: Final = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
@@ -110,17 +109,17 @@ def parse_rule(entry: str) -> Rule:
 
     Raises ValueError.
     """
-    found = _ENTRY.fullmatch(entry.strip())
-    if found is None:
+    match = _ENTRY.fullmatch(entry.strip())
+    if match is None:
         hint = ". IPv6 goes into brackets, like [fd00::/8]:8080" if entry.count(":") > 1 else ""
         raise ValueError(f"{entry!r} is neither HOST[:PORTS] nor CIDR[:PORTS]{hint}")
     try:
-        ports = _parse_ports("1-65535" if found["ports"] is None else found["ports"])
-        if found["ipv6"] is not None:
-            return Rule(None, IPv6Network(found["ipv6"]), ports)
-        if "/" in found["host"]:
-            return Rule(None, IPv4Network(found["host"]), ports)
-        host = parse_host(found["host"])
+        ports = _parse_ports("1-65535" if match["ports"] is None else match["ports"])
+        if match["ipv6"] is not None:
+            return Rule(None, IPv6Network(match["ipv6"]), ports)
+        if "/" in match["host"]:
+            return Rule(None, IPv4Network(match["host"]), ports)
+        host = parse_host(match["host"])
         if host.endswith(SERVICE_SUFFIX):
             raise ValueError("rules for a registered service name the addresses of its instances")
     except ValueError as error:
@@ -129,8 +128,8 @@ def parse_rule(entry: str) -> Rule:
 
 
 def _parse_ports(text: str) -> range:
-    found = _PORTS.fullmatch(text)
-    first, last = (int(found[1]), int(found[2] or found[1])) if found else (0, 0)
+    match = _PORTS.fullmatch(text)
+    first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 0 < first <= last < 65536:
         raise ValueError(f"{text!r} is neither a port nor a range of ports like 8000-8999")
     return range(first, last + 1)
@@ -151,7 +150,7 @@ class Forbidden(ValueError):
 
 
 def is_local(address: Address) -> bool:
-    """Return whether this machine has the address: a socket can be bound only to such an address."""
+    """Return whether an address is local to this machine, by trying to bind a socket to it."""
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -172,7 +171,7 @@ def parse_participant_url(url: str) -> Target:
 
 
 class AllowList:
-    """The rules of one coordinator. Without rules it calls nobody."""
+    """The rules of one coordinator. An empty list denies all calls."""
 
     def __init__(
         self,
@@ -181,7 +180,7 @@ class AllowList:
         look_up: Lookup = look_up,
         is_local: Callable[[Address], bool] = is_local,
     ) -> None:
-        """Parse the rules. `look_up` replaces the system's resolver. Raises ValueError."""
+        """`look_up` replaces the system resolver. Raises ValueError for an invalid rule."""
         rules = tuple(map(parse_rule, entries))
         self._allows_any = bool(rules)
         self._is_covered = lru_cache(maxsize=4096)(partial(_is_covered, rules))
@@ -195,7 +194,7 @@ class AllowList:
         self._own: dict[int, frozenset[str]] = {}
         """The hosts on which the cluster listens, by port."""
         self._members: dict[str, frozenset[Address]] = {}
-        """The latest addresses of the members that are given by name."""
+        """The latest resolved addresses of the members that are configured by host name."""
 
     def deny_own(self, listeners: Iterable[tuple[str, int]]) -> None:
         """Replace the set of (host, port) on which the cluster listens.
@@ -211,8 +210,7 @@ class AllowList:
             self._passed.clear()
 
     def check(self, url: str) -> None:
-        """Raise ValueError if `url` can never be called, as far as that is clear without resolving its
-        name."""
+        """Raise ValueError if `url` can be ruled out without resolving its host name."""
         if url in self._passed:
             return
         target = parse_participant_url(url)
@@ -224,14 +222,14 @@ class AllowList:
         address = target.address
         if not self._is_covered(target.host, target.port, address):
             raise _not_covered(target.host, target.port, address)
-        own = self._own.get(target.port)
-        if own is None:
+        cluster_hosts = self._own.get(target.port)
+        if cluster_hosts is None:
             if len(self._passed) >= CACHE_ENTRIES_MAX:
                 self._passed.clear()
             self._passed.add(url)
             return
-        listeners = {listener for host in own if (listener := parse_address(host)) is not None}
-        if target.host in own or (address is not None and self._is_own(address, listeners)):
+        listeners = {listener for host in cluster_hosts if (listener := parse_address(host)) is not None}
+        if target.host in cluster_hosts or (address is not None and self._is_own(address, listeners)):
             raise _own(target.host, target.port)
 
     def _check_service(self, target: Target) -> None:
@@ -248,15 +246,15 @@ class AllowList:
         Raises Forbidden if there are none, and OSError if the name cannot be resolved.
         """
         address = parse_address(host)
-        found = (address,) if address is not None else tuple(await self._look_up(host))
-        allowed = self._covered(host, port, found)
+        resolved = (address,) if address is not None else tuple(await self._look_up(host))
+        allowed = self._covered(host, port, resolved)
         if not allowed:
-            raise _not_covered(host, port, next(map(plain, found), None))
-        own = self._own.get(port)
-        if own is not None:
-            listeners = await self._listeners(own)
+            raise _not_covered(host, port, next(map(plain, resolved), None))
+        cluster_hosts = self._own.get(port)
+        if cluster_hosts is not None:
+            listeners = await self._listeners(cluster_hosts)
             allowed = [each for each in allowed if not self._is_own(each, listeners)]
-            if host in own or not allowed:
+            if host in cluster_hosts or not allowed:
                 raise _own(host, port)
         return allowed
 
@@ -282,7 +280,7 @@ class AllowList:
             try:
                 async with asyncio.timeout(MEMBER_LOOKUP_S_MAX):
                     self._members[host] = frozenset(map(plain, await self._look_up(host)))
-            except OSError as error:  # a TimeoutError is one, too
+            except OSError as error:  # includes TimeoutError
                 if host not in self._members:
                     reason = str(error) or "the name server does not answer"
                     raise OSError(f"cannot resolve {host}, a member of this cluster: {reason}") from error

@@ -1,14 +1,14 @@
-"""A gRPC client with a pool of channels, made for calls to participants.
+"""A pooled gRPC client for calls to participants.
 
-A channel leads to one IP address, which the allow list has permitted. Calls to that address share it.
+Each channel connects to one IP address that the allow list permits. Calls to that address share it.
 
-gRPC reports a failed dial and a broken call alike, as UNAVAILABLE. So a call first waits for its connection,
-and only a failure until then counts as not sent. After that, gRPC repeats a call only if the server has
-stated that it did not begin it.
+gRPC reports both a failed dial and a broken call as UNAVAILABLE. A call therefore waits for its connection
+first, and only a failure during that wait counts as not sent. After that, gRPC retries a call only if the
+server states that it did not start the call.
 
-A channel on which a call has timed out takes no more calls, since its connection may be dead without any sign
-of that. Nor does one that has lost its connection: its server may have stopped, while another address of the
-name works. Either is closed when its last call has ended.
+A channel is retired when a call times out, since its connection may be silently dead. It is also retired when
+it loses its connection, since its server may be down while another address of the host works. A retired
+channel takes no new calls, and is closed after its last call ends.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from coordinator.participants.target import Address, Origin, Target, host_and_po
 from quorumlog._protocol.grpc_calls import TRAILER_BYTES_MAX, Metadata
 
 RESPONSE_BYTES_MAX: Final = 4 << 20
-"""The default of gRPC, and so of DTM. The status follows the response, so that must be received in full."""
+"""The default of gRPC, and hence of DTM. The status follows the response, so the response must be read in
+full."""
 IDLE_CHANNELS_MAX: Final = 64
 """Beyond this many channels, opening one closes idle ones. Admission control limits those in use."""
 IDLE_CHANNEL_S: Final = 30.0
@@ -46,8 +47,6 @@ _OPTIONS: Final = (
 
 
 class Status(NamedTuple):
-    """How a call has ended."""
-
     code: str
     """The name of the status code, such as OK."""
     details: str = ""
@@ -123,7 +122,8 @@ class Channels:
         await asyncio.gather(*self._closing)
 
     def _find(self, origin: Origin, addresses: Sequence[Address]) -> _Entry | None:
-        """Return a channel that has its connection, or is making its first. Retire those that lost theirs."""
+        """Return a channel that is connected or connecting for the first time. Retire disconnected
+        channels."""
         for address in addresses:
             if entry := self._current.get((origin, address)):
                 if entry.channel.is_ready or not entry.has_connected:
@@ -170,7 +170,7 @@ class Channels:
         self._sweep = self._loop.call_later(IDLE_CHANNEL_S, self._close_idle) if self._current else None
 
     def _retire(self, entry: _Entry) -> None:
-        """Begin no more calls on a channel, and close it if it has none."""
+        """Stop using a channel for new calls, and close it if it is idle."""
         if self._current.get(entry.key) is entry:
             del self._current[entry.key]
         if not entry.calls and entry in self._open:

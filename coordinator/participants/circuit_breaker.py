@@ -60,7 +60,6 @@ class ConcurrencyLimit:
         self._stale = 0
         """How many of the calls in flight are stale."""
         self.generation = 0
-        """The number of restarts so far."""
         self._baseline_s = inf
 
     @property
@@ -114,7 +113,7 @@ class Clocks(NamedTuple):
 
 
 class CircuitBreaker:
-    """Tracks the results of calls, and feeds them to the concurrency limit of the same address or route."""
+    """Tracks call results, and feeds them to the concurrency limit of the same address or route."""
 
     def __init__(self, clocks: Clocks, limit: ConcurrencyLimit) -> None:
         self._clocks = clocks
@@ -122,7 +121,6 @@ class CircuitBreaker:
         self.has_opened = False
         """Whether the breaker was ever open. If not, callers can skip reading the clock."""
         self._failures = 0
-        """Consecutive failures."""
         self._failing_since_unix_ms = 0
         self._open_until = 0.0
         self._open_until_unix_ms = 0

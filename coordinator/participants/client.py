@@ -32,16 +32,16 @@ from quorumlog._protocol.redaction import redact, secrets_of
 from quorumlog._protocol.signing import Keys
 
 ROTATIONS_MAX: Final = 4096
-"""Submitters choose the names. With this many services, all rotations start over."""
+"""Bounds the round-robin state, since clients choose service names. At this size, the state is cleared."""
 
 Find: TypeAlias = Callable[[str], Awaitable[Sequence[str]]]
 """Returns the addresses (HOST:PORT) of the instances of a service, or grpcs://HOST:PORT for those that have
 registered with TLS. Raises OSError."""
 
 ANSWER_BYTES_MAX: Final = 1 << 20
-"""A longer answer is not read, and so is unclear. That of our own barrier is far shorter."""
+"""A longer response is not read, so its result is unclear. Our own barrier's responses are far shorter."""
 RESULT_BYTES_MAX: Final = 64 << 10
-"""A longer answer is not kept for later steps."""
+"""A longer response is not kept for later steps."""
 DETAIL_CHARACTERS_MAX: Final = 300
 INSTANCE_CONNECT_S: Final = 1.0
 """The connect timeout for an instance of a registered service, if there is another instance to try."""
@@ -81,8 +81,6 @@ class Services:
 
 
 class Participants:
-    """The client for all calls to participants."""
-
     def __init__(
         self,
         allowed: AllowList,
@@ -92,8 +90,8 @@ class Participants:
         now: Callable[[], float] = time.monotonic,
         signing_keys: Callable[[], Keys] = tuple,
     ) -> None:
-        """Configure the client. `tls` replaces the system's certificates for https. `now` measures the
-        duration of calls. `signing_keys` returns the current keys with which they are signed."""
+        """`tls` replaces the system's certificates for https. `now` measures call durations. `signing_keys`
+        returns the current keys for signing calls."""
         self._allowed = allowed
         self._services = Services(find_service)
         self._tls = tls

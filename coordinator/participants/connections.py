@@ -41,8 +41,8 @@ HEAD_BYTES_MAX: Final = 64 << 10
 
 _TLS_REQUEST_BYTES_MAX: Final = 32 << 10
 """With TLS, there is no way to tell how much of a request is still buffered. The kernel accepts this much at
-once. After a larger request the connection is not reused: if the response came early, the rest of the request
-may still be unsent."""
+once. The connection is not reused after a larger request: if the response came early, part of the request may
+be unsent."""
 
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
@@ -84,8 +84,8 @@ def _nothing() -> None:
 
 
 def calls_max() -> int:
-    """Return how many calls this process can have in flight. Each has a connection, and the
-    member also needs descriptors for its files and its clients."""
+    """Return this process's limit on calls in flight. Each call needs a connection, and the member also needs
+    file descriptors for its files and clients."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return CONNECTIONS_MAX if allowed == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, allowed // 8)
 
@@ -94,7 +94,7 @@ class Connections:
     """The connection pool. It holds at most `calls_max()` connections, and evicts idle ones to make room."""
 
     def __init__(self, tls: ssl.SSLContext | None, body_bytes_max: int) -> None:
-        """Create an empty pool. `tls` replaces the system's certificates for https."""
+        """`tls` replaces the system's certificates for https."""
         self.loop = asyncio.get_running_loop()
         self._tls = tls
         self.body_bytes_max = body_bytes_max
@@ -158,7 +158,6 @@ class Connections:
             connection.close()
 
     def lost(self, connection: _Connection) -> None:
-        """Called when a connection has ended."""
         self._open.discard(connection)
 
     def _take_idle(self, origin: Origin, addresses: Sequence[Address]) -> _Connection | None:
@@ -181,20 +180,19 @@ class Connections:
             self._sweep = self.loop.call_later(IDLE_CONNECTION_S / 2, self._close_idle)
 
     def _close_idle(self) -> None:
-        """Close connections that nobody has used for a while."""
         newest_s = self.loop.time() - IDLE_CONNECTION_S / 2
         for origin, kept in list(self._idle.items()):
-            fresh = [each for each in kept if each.is_reusable() and each.idle_since_s > newest_s]
-            for connection in set(kept).difference(fresh):
+            reusable = [each for each in kept if each.is_reusable() and each.idle_since_s > newest_s]
+            for connection in set(kept).difference(reusable):
                 connection.close()
-            if fresh:
-                self._idle[origin] = fresh
+            if reusable:
+                self._idle[origin] = reusable
             else:
                 del self._idle[origin]
         self._sweep = self.loop.call_later(IDLE_CONNECTION_S / 2, self._close_idle) if self._idle else None
 
     def _evict_idle(self) -> None:
-        """Close idle connections if there are too many together with those in use."""
+        """Close idle connections while the pool, including connections in use, exceeds its limit."""
         excess = self._in_use + sum(map(len, self._idle.values())) - self._connections_max
         for kept in self._idle.values():
             while kept and excess > 0:
@@ -234,7 +232,7 @@ class Connections:
 
 
 async def first_to_answer(addresses: Sequence[Address], port: int) -> Address:
-    """Return the address that answers first. Raises OSError."""
+    """Return the first address that accepts a connection. Raises OSError."""
     if len(addresses) == 1:
         return addresses[0]
     targets = [
@@ -260,7 +258,7 @@ def why_not_connected(error: Exception) -> str:
 
 
 class _Connection(asyncio.Protocol):
-    """Sends a request, and collects its answer."""
+    """One HTTP/1.1 connection, with at most one request in flight."""
 
     def __init__(self, owner: Connections, address: Address) -> None:
         self._owner = owner
@@ -270,8 +268,8 @@ class _Connection(asyncio.Protocol):
         self._parser = httptools.HttpResponseParser(self)
         self.idle_since_s = 0.0
         """When it was last returned to the pool; 0 if it is new."""
-        self._asked_s = 0.0
-        self._is_silent = True
+        self._sent_s = 0.0
+        self._awaits_first_byte = True
         """Whether nothing has arrived since the request."""
         self._begin()
 
@@ -282,8 +280,8 @@ class _Connection(asyncio.Protocol):
         self._body = bytearray()
 
     def is_reusable(self) -> bool:
-        """Whether another request can use this connection. That is not so if the answer came before the
-        whole request was sent: the server may never read the rest."""
+        """Whether the connection can take another request. False if the response arrived before the request
+        was fully sent, since the server may never read the rest."""
         transport = self._transport
         if transport is None or transport.is_closing() or self._answered is not None:
             return False
@@ -291,8 +289,8 @@ class _Connection(asyncio.Protocol):
 
     @property
     def _may_be_stale(self) -> bool:
-        """Whether the server may have ended this connection before it got the request."""
-        age_s = self._owner.loop.time() - self._asked_s
+        """Whether the server may have closed this connection before it received the request."""
+        age_s = self._owner.loop.time() - self._sent_s
         return self.idle_since_s > 0 and age_s < STALE_FAILS_WITHIN_S
 
     def send(self, request: bytes) -> asyncio.Future[Reply]:
@@ -301,8 +299,8 @@ class _Connection(asyncio.Protocol):
             raise Broken("the connection broke: it was closed before the request")
         loop = self._owner.loop
         self._answered = loop.create_future()
-        self._asked_s = loop.time()
-        self._is_silent = True
+        self._sent_s = loop.time()
+        self._awaits_first_byte = True
         self._transport.write(request)
         return self._answered
 
@@ -315,7 +313,7 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         if not transport.is_closing() and (connected := transport.get_extra_info("socket")):
-            enable_keepalive(connected)  # a call may take longer than a NAT remembers a quiet connection
+            enable_keepalive(connected)  # a call may outlast a NAT's idle timeout
 
     def data_received(self, data: bytes) -> None:
         answered = self._answered
@@ -323,7 +321,7 @@ class _Connection(asyncio.Protocol):
             # No request is in flight. This data must not be mistaken for the next response.
             self.close()
             return
-        self._is_silent = False
+        self._awaits_first_byte = False
         self._received_bytes += len(data)
         try:
             self._parser.feed_data(data)
@@ -346,7 +344,7 @@ class _Connection(asyncio.Protocol):
             self._transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
     def eof_received(self) -> None:
-        """The server has closed its side. If a body has no length, only this says that it is complete."""
+        """Handle EOF, which is the only end marker for a body without a length."""
         has_length = b"content-length" in self._headers or b"transfer-encoding" in self._headers
         if self._answered is not None and self._is_in_body and not has_length:
             self.on_message_complete()
@@ -357,7 +355,7 @@ class _Connection(asyncio.Protocol):
         if self._is_in_body:
             self._fail(Broken("the connection broke: the answer was not completed"))
         else:
-            kind = Stale if self._is_silent and self._may_be_stale else Broken
+            kind = Stale if self._awaits_first_byte and self._may_be_stale else Broken
             self._fail(kind(f"the connection broke: {error or 'it was closed before an answer'}"))
 
     # What the parser calls ------------------------------------------------------------------------------

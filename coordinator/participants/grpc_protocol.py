@@ -45,12 +45,12 @@ def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]
 
 
 def meaning(status: Status) -> Meaning:
-    """Return what the status of a call means."""
+    """Map a call's gRPC status to a result."""
     code, details, pushback = status
     if code == "OK":
         return _DONE
     if (code, details) == ("NOT_FOUND", NEVER_CAME):
-        return Meaning(Result.BAD_ANSWER, 404, NEVER_CAME)  # as a check-back says it over HTTP
+        return Meaning(Result.BAD_ANSWER, 404, NEVER_CAME)  # the form that an HTTP check-back uses
     result = RESULTS.get(verdict(code, details)) or _FAILURES.get(code, Result.BAD_ANSWER)
     retry_after_s = min(float(pushback) / 1000, RETRY_AFTER_S_MAX) if pushback.isdecimal() else 0.0
     return Meaning(result, None, describe(code, details), "", retry_after_s)

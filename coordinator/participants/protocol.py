@@ -68,13 +68,13 @@ class Request:
     attempt: int
     protocol: str = ""
     digest: str = ""
-    """Lets a barrier tell two uses of one `gid` apart; "" if there is none."""
+    """Lets a barrier distinguish two uses of one `gid`; "" if there is none."""
     fingerprint_hash: str = ""
-    """Overrules the digest at a barrier whose rows have one too."""
+    """Takes precedence over the digest if the barrier's rows also have a fingerprint."""
     more_parameters: Mapping[str, str] | None = None
-    """What else the barrier needs to recognize an earlier attempt."""
+    """Additional parameters that let the barrier recognize an earlier attempt."""
     is_idempotent: bool = True
-    """False for a step with a check-back, which must be asked before the call is sent again."""
+    """False for a step with a check-back, which must be queried before the call is resent."""
     needs_new_connection: bool = False
     """Do not reuse an idle connection, which may be stale."""
 
@@ -100,11 +100,11 @@ class Answer:
     retry_after_s: float = 0.0
     """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
     digest: str = ""
-    """The digest of the request, which tells a look-up from an ordinary call."""
+    """The request's digest, which distinguishes a look-up from an ordinary call."""
     was_stale: bool = False
     """A reused connection broke at once, so the request probably did not arrive. It was not sent again."""
     is_unclear: bool = False
-    """Whether the participant has answered with what may be a success or a refusal. It is a BAD_ANSWER."""
+    """Whether the response is ambiguous between success and refusal. The result is then BAD_ANSWER."""
 
 
 class Meaning(NamedTuple):
@@ -153,7 +153,7 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
             query, own_headers = redeliveries.query_and_headers(request.more_parameters, is_signed=bool(keys))
             call += "".join(f"&{name}={_quote(value)}" for name, value in query.items())
             own_lines = "".join(f"{name}: {value}\r\n" for name, value in own_headers.items())
-        if not target.query.endswith(call):  # after a redirect, it may be there
+        if not target.query.endswith(call):  # after a redirect, the query may already have it
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")
     if keys:
@@ -250,7 +250,7 @@ def reason(status: int, body: str) -> str:
 
 
 def _unescaped(escapes: re.Match[str]) -> str:
-    """Return the characters that JSON escapes stand for, if people can read them and they are not ASCII."""
+    """Decode JSON escapes if they represent printable non-ASCII characters."""
     text: str = json.loads(f'"{escapes[0]}"')
     return text if text.isprintable() and not text.isascii() else escapes[0]
 
@@ -261,7 +261,7 @@ def classify(status: int, body: str | None, *, is_json_rpc: bool = False) -> Res
 
 
 def may_be_either(status: int, body: str | None, *, is_json_rpc: bool = False) -> bool:
-    """Return whether a bad answer is unclear: no error, but either a success or a refusal."""
+    """Return whether a response is ambiguous between success and refusal, as opposed to an error."""
     return _verdict(status, body, is_json_rpc) == UNCLEAR
 
 
@@ -299,8 +299,8 @@ def _parse_json(text: str) -> Any:
 
 
 def parse_retry_after(text: str, date: str) -> float:
-    """Return the seconds to wait; 0 if `text` is empty or invalid. `date` is the header `Date` of the same
-    response, by which a time counts, since the server's clock may differ from ours."""
+    """Return the seconds to wait; 0 if `text` is empty or invalid. An absolute time is measured from `date`,
+    the response's `Date` header, since the server's clock may differ from ours."""
     if re.fullmatch("[0-9]+", text):
         return min(float(text), RETRY_AFTER_S_MAX)
     until = _parse_date(text)

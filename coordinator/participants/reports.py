@@ -83,17 +83,16 @@ class Reports:
             yield from self._reports.pop(number)
 
     def others(self, executor: int) -> list[tuple[Participant, ...]]:
-        """Return the reports of all executors except this one."""
         return [entries for number, entries in self._reports.items() if number != executor]
 
     def combined(self) -> tuple[Participant, ...]:
         """Return the state of each participant, merged over all executors."""
-        found: dict[str, Participant] = {}
+        by_address: dict[str, Participant] = {}
         for entries in self._reports.values():
-            for one in entries:
-                known = found.get(one.address)
-                found[one.address] = one if known is None else _merged(known, one)
-        return tuple(sorted(found.values(), key=_urgency))
+            for entry in entries:
+                known = by_address.get(entry.address)
+                by_address[entry.address] = entry if known is None else _merged(known, entry)
+        return tuple(sorted(by_address.values(), key=_urgency))
 
 
 def _merged(one: Participant, other: Participant) -> Participant:

@@ -1,6 +1,6 @@
-"""Parses and normalizes the URLs of participants, so that another spelling of a host cannot bypass a rule.
+"""Parses and normalizes participant URLs, so that an alternative spelling of a host cannot bypass a rule.
 
-Maps a URL to the two scopes that have their own circuit breaker and concurrency limit.
+A URL maps to two scopes, each with its own circuit breaker and concurrency limit:
 
 address   scheme, host and port: http://pay:80
 route     the address plus the path, with ids replaced by a star: http://pay:80/orders/*/take
@@ -32,11 +32,10 @@ DEFAULT_PORTS: Final = {"http": 80, "https": 443, "grpc": 443, "grpcs": 443}
 _VISIBLE_ASCII: Final = "".join(map(chr, range(0x21, 0x7F)))
 
 SERVICE_SUFFIX: Final = ".quorumlog.alt"
-"""Follows the name of a service that is registered in the store. DNS never has names that end in .alt
-(RFC 9476)."""
+"""The host suffix of a service that is registered in the store. DNS never resolves .alt names (RFC 9476)."""
 
 DIRECT: Final = "direct:///"
-"""Begins the name of a service that is the list of its instances, as go-zero writes it."""
+"""go-zero's prefix for a service name that lists its instances."""
 
 NOT_A_URL: Final = (
     "the url does not begin with http:// or https://, and is not a gRPC method:"
@@ -58,8 +57,6 @@ class Origin(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The parts of a URL."""
-
     scheme: str
     """http, https, grpc or grpcs."""
     host: str
@@ -100,21 +97,21 @@ def parse_url(url: str) -> Target:
     """Parse a URL. Raises ValueError if no participant can be called at it."""
     if any(character < " " or character == "\x7f" for character in url):
         raise ValueError("the url has a line break or another control character")
-    if found := _URL.match(url):
-        query = quote((found["query"] or "")[1:], safe=_VISIBLE_ASCII)
-        path = quote(found["path"] or "/", safe=_VISIBLE_ASCII) + ("?" if query else "") + query
-        return _target(url, found["scheme"].lower(), found["authority"], path, query)
-    found = grpc_calls.URL.fullmatch(url)
-    if found is None:
+    if match := _URL.match(url):
+        query = quote((match["query"] or "")[1:], safe=_VISIBLE_ASCII)
+        path = quote(match["path"] or "/", safe=_VISIBLE_ASCII) + ("?" if query else "") + query
+        return _target(url, match["scheme"].lower(), match["authority"], path, query)
+    match = grpc_calls.URL.fullmatch(url)
+    if match is None:
         raise ValueError(NOT_A_URL)
-    method = found["method"] or ""
-    if found["registry"]:
-        return _named_target(f"{found['registry']}:///{quote(unquote(found['name']), safe=':')}", method)
-    if found["endpoints"]:
-        instances = (_target(url, "grpc", each, "", "") for each in found["endpoints"].split(","))
+    method = match["method"] or ""
+    if match["registry"]:
+        return _named_target(f"{match['registry']}:///{quote(unquote(match['name']), safe=':')}", method)
+    if match["endpoints"]:
+        instances = (_target(url, "grpc", each, "", "") for each in match["endpoints"].split(","))
         addresses = {host_and_port(each.host, each.port) for each in instances}
         return _named_target(DIRECT + ",".join(sorted(addresses)), method)
-    return _target(url, found["scheme"] or "grpc", found["bare"] or found["authority"], method, "")
+    return _target(url, match["scheme"] or "grpc", match["bare"] or match["authority"], method, "")
 
 
 def listed_instances(service: str) -> list[str]:
@@ -138,17 +135,17 @@ def _target(url: str, scheme: str, authority: str, path: str, query: str) -> Tar
     number = int(port[1]) if port and port[1] else DEFAULT_PORTS[scheme]
     if not 0 < number < 65536:
         raise ValueError(f"there is no port {number}")
-    there = host_and_port(host, number)
+    host_port = host_and_port(host, number)
     return Target(
         scheme=scheme,
         host=host,
         port=number,
         address=parse_address(host),
-        server=f"{scheme}://{there}",
-        url=f"{scheme}://{there}{path}",
+        server=f"{scheme}://{host_port}",
+        url=f"{scheme}://{host_port}{path}",
         query=query,
         path=path,
-        authority=there.removesuffix(f":{DEFAULT_PORTS[scheme]}"),
+        authority=host_port.removesuffix(f":{DEFAULT_PORTS[scheme]}"),
         origin=Origin(host, number, scheme in ("https", "grpcs")),
         service=host.removesuffix(SERVICE_SUFFIX) if host.endswith(SERVICE_SUFFIX) else None,
         is_grpc=scheme.startswith("grpc"),

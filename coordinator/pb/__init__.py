@@ -1,1 +1,1 @@
-"""Modules that `proto/generate` writes from `proto/coordinator/pb`."""
+"""Modules generated from `proto/coordinator/pb` by `proto/generate`."""

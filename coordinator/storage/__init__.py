@@ -1,1 +1,1 @@
-"""The state of the coordinator in a key-value store, and the interface to that store."""
+"""The coordinator's persistent state, and the interface to the key-value store that holds it."""

@@ -1,15 +1,15 @@
-"""Keeps damaged records from the rest of the coordinator, and remembers their keys for the operator.
+"""Shields the coordinator from corrupt records, and tracks their keys for the operator.
 
-The coordinator reads everything through `CheckedKV`, so a record that it gets has the form that
-`coordinator.storage.schema` describes. For one that has not:
+All reads go through `CheckedKV`, so every record that the coordinator sees matches
+`coordinator.storage.schema`. Invalid records are handled as follows:
 
     the reader asks for                  an essential record             any other
     -----------------------------------  ------------------------------  ------------------------------
     the key, or keys of its transaction  raises Unreadable               its fallback; else left out
     a wider range, or all changes        its fallback; else left out     the same
 
-A fallback has the revision of the damaged record, so the next write replaces that as usual. A change that is
-left out arrives as a deletion. Changes below `keys.GROUP` are passed on unchecked: they are most of all
+A fallback has the corrupt record's revision, so the next write replaces the record as usual. An omitted
+change is delivered as a deletion. Changes under `keys.GROUP` are not validated: they are the bulk of all
 changes, and every node would have to decode them.
 """
 
@@ -30,36 +30,36 @@ from coordinator.storage.kv import KV, Change, Item, Receiver, Write
 logger = logging.getLogger(__name__)
 
 REMEMBERED_MAX: Final = 1_000
-"""The most damaged records that a node remembers. If there are more, they have a common cause."""
+"""The limit on corrupt records that a node tracks. More than this would have a common cause."""
 LOGGED_MAX: Final = 20
-"""The most damaged records that a node logs, each once."""
+"""The limit on corrupt records that a node logs. Each is logged once."""
 KEY_CHARS_MAX: Final = 2_000
-"""A longer key is none of the coordinator's, and is not worth the memory."""
+"""Longer keys are not tracked: the coordinator never writes them, and they would waste memory."""
 
 _IS_SERIALIZABLE: Final = ContextVar("is_serializable", default=False)
 
 
-class _Damage(NamedTuple):
+class _Corruption(NamedTuple):
     problem: str
     revision: int
 
 
 class CheckedKV:
-    """A `KV` that validates the records of another one. Reads also raise Unreadable."""
+    """A `KV` wrapper that validates records. Reads also raise Unreadable."""
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv
-        self._damaged: dict[str, _Damage] = {}
+        self._corrupt: dict[str, _Corruption] = {}
         self.blocked: Counter[str] = Counter()
-        """The transactions that are known to have damaged essential records, with the number of those."""
+        """The number of known corrupt essential records, by transaction id."""
 
     async def unreadable(self) -> dict[str, str]:
-        """Return the keys that this node could not read and that are unchanged since, with their problems."""
-        for key, damage in [*self._damaged.items()]:
+        """Return the problem of each key that this node failed to read and that has not changed since."""
+        for key, damage in [*self._corrupt.items()]:
             item = await self._kv.get(key)  # the node does not follow every index
             if item is None or item.revision != damage.revision:
                 self._forget(key)
-        return {key: damage.problem for key, damage in sorted(self._damaged.items())}
+        return {key: damage.problem for key, damage in sorted(self._corrupt.items())}
 
     def catch_up(self) -> Coroutine[Any, Any, None]:
         return asyncio.sleep(0) if is_serializable() else self._kv.catch_up()
@@ -91,7 +91,7 @@ class CheckedKV:
     def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
         def forward(changes: Sequence[Change] | None) -> None:
             if changes is None:
-                self._damaged.clear()
+                self._corrupt.clear()
                 self.blocked.clear()
             receive(changes and self._checked(changes))
 
@@ -101,7 +101,7 @@ class CheckedKV:
         checked = []
         for change in changes:
             key, value, revision = change
-            if self._damaged:
+            if self._corrupt:
                 self._forget_repaired(key)
             if key.startswith(keys.GROUP):
                 checked.append(change)
@@ -117,7 +117,7 @@ class CheckedKV:
         return checked
 
     async def _substitute(self, item: Item, problem: str, *, is_needed: bool) -> Item | None:
-        """Return what to read instead of a damaged record. Raises Unreadable, UnknownVersion."""
+        """Return the fallback for a corrupt record, if any. Raises Unreadable, UnknownVersion."""
         if item.key.startswith(keys.GROUP) and (gid := keys.gid_in(item.key)):
             state = await self._kv.get(keys.state_key(gid))
             if state is not None and schema.has_newer_version(state.value):
@@ -129,37 +129,37 @@ class CheckedKV:
         return None if kind is None or kind.fallback is None else item._replace(value=kind.fallback)
 
     def remember(self, key: str, problem: str, revision: int) -> None:
-        """Note that a record is damaged."""
-        if key not in self._damaged:
-            if len(self._damaged) >= REMEMBERED_MAX or len(key) > KEY_CHARS_MAX:
+        """Track a corrupt record."""
+        if key not in self._corrupt:
+            if len(self._corrupt) >= REMEMBERED_MAX or len(key) > KEY_CHARS_MAX:
                 return
-            if len(self._damaged) < LOGGED_MAX:
+            if len(self._corrupt) < LOGGED_MAX:
                 logger.warning("cannot read the record %r: %s. Run `quorumlog doctor`", key, problem)
             if gid := _blocked_by(key):
                 self.blocked[gid] += 1
-        self._damaged[key] = _Damage(problem, revision)
+        self._corrupt[key] = _Corruption(problem, revision)
 
     def _forget_repaired(self, key: str) -> None:
-        """Forget the damage that a change of this key may have repaired."""
+        """Stop tracking the corruption that a change to this key may have repaired."""
         self._forget(key)
         if key.startswith(keys.GROUP) and (gid := keys.gid_in(key)):
             state = keys.state_key(gid)
-            if state in self._damaged and self._damaged[state].problem == schema.INCOMPLETE:
+            if state in self._corrupt and self._corrupt[state].problem == schema.INCOMPLETE:
                 self._forget(state)
 
     def _forget(self, key: str) -> None:
-        if self._damaged.pop(key, None) and (gid := _blocked_by(key)):
+        if self._corrupt.pop(key, None) and (gid := _blocked_by(key)):
             self.blocked -= Counter([gid])
 
 
 def _blocked_by(key: str) -> str | None:
-    """Return the transaction that cannot go on without a record; None if there is none."""
+    """Return the id of the transaction that depends on a record, or None."""
     return keys.gid_in(key) if schema.kind_of(key) else None
 
 
 def incomplete(kv: KV, gid: str, revision: int) -> Unreadable:
-    """Return the error for a transaction whose records can each be read, but do not fit together. `revision`
-    is that of its state."""
+    """Return the error for a transaction whose records are individually valid but inconsistent. `revision` is
+    the revision of its state."""
     if isinstance(kv, CheckedKV):
         kv.remember(keys.state_key(gid), schema.INCOMPLETE, revision)
     return Unreadable(keys.state_key(gid), schema.INCOMPLETE, revision)
@@ -167,9 +167,10 @@ def incomplete(kv: KV, gid: str, revision: int) -> Unreadable:
 
 @contextmanager
 def serializable_reads() -> Iterator[None]:
-    """Within the block, `CheckedKV.catch_up` returns at once in this task. Write nothing in it.
+    """Make `CheckedKV.catch_up` a no-op in this task, so that reads need no quorum. Do not write in the
+    block.
 
-    It then needs no majority. The choice is a context variable, so that it covers every read of the request.
+    The setting is a context variable, so it covers every read of the request.
     """
     token = _IS_SERIALIZABLE.set(True)
     try:

@@ -1,6 +1,6 @@
-"""Tells a retried request from a different one that reuses the same transaction id.
+"""Distinguishes a retried request from a different request that reuses the transaction id.
 
-This makes requests idempotent: a duplicate gets the original answer, and other content is rejected.
+This makes requests idempotent: a duplicate gets the original response, and different content is rejected.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from quorumlog._protocol.identity import Identity, Match
 from quorumlog._protocol.payloads import write_payload
 
 DIGEST_CHARACTERS: Final = 16
-"""Long enough that an accidental reuse of an id with other content does not go unnoticed."""
+"""Long enough to detect the accidental reuse of an id with different content."""
 
 
 def digest(request: Transaction) -> str:
-    """Return a hash of the steps of a request as they were given, with topics by name. It identifies the
-    request even after the subscribers of a topic have changed, or the transaction has been removed."""
+    """Hash a request's steps as submitted, before topic expansion. The hash still identifies the request
+    after a topic's subscribers change or the transaction is removed."""
     if not request.branches and request.model != "workflow":
         return ""
     steps = [
@@ -31,8 +31,8 @@ def digest(request: Transaction) -> str:
 
 
 def _order(request: Transaction) -> str:
-    """Return the part of `custom_data` that must not change. That of a message has only the delay, which
-    DTM's clients in Go and Node send with the submit."""
+    """Return the part of `custom_data` that must not change. A message's `custom_data` holds only the delay,
+    which DTM's Go and Node clients send with the submit."""
     return "" if request.model == "msg" else request.custom_data
 
 

@@ -70,10 +70,11 @@ WORKFLOW: Final = "workflow"
 
 CACHED_VALUES_MAX: Final = 1_024
 CACHED_BYTES_MAX: Final = 512
-"""A node reads a value when it changes and again for the next request, and many workflows have equal states.
-So it caches what it has made of this many values of up to this size."""
+"""The limits of the caches of decoded values. Caching pays off because a node reads a value when it changes
+and again for the next request, and many workflows have identical states."""
 BRANCH_IDS_MAX: Final = 8
-"""The state of an unfinished TCC or XA transaction names its branches if it has no more than these."""
+"""The state of an unfinished TCC or XA transaction lists up to this many branch ids, or none if it
+has more."""
 
 _OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
 _OWNER_BYTES_MAX: Final = 24
@@ -210,7 +211,7 @@ def _call_fields(call: Call) -> dict[str, Any]:
 
 
 def _option_fields(transaction: Transaction) -> dict[str, Any]:
-    """Return the options that differ from their defaults, all of which are false."""
+    """Return the options that differ from their defaults, all of which are falsy."""
     options = transaction.options
     if options is DEFAULT_OPTIONS[options.wait_result]:
         return {"wait_result": True} if options.wait_result else {}
@@ -251,7 +252,7 @@ def encode_reading(reading: Reading) -> bytes:
 
 
 def encode_tombstone(transaction: Transaction, result: str) -> bytes:
-    """Return the `state` of a removed transaction. `result` is that of a workflow as JSON, or ""."""
+    """Return the `state` of a removed transaction. `result` is a workflow's result as JSON, or ""."""
     fields: dict[str, Any] = {
         "v": V_PLAIN,
         "model": transaction.model,
@@ -288,7 +289,7 @@ def has_log(state: Mapping[str, Any]) -> bool:
 
 
 def is_over(state: Mapping[str, Any]) -> bool:
-    """Return whether a state, which is no tombstone, has finished and has no call in flight."""
+    """Return whether a state is finished and has no call in flight. `state` must not be a tombstone."""
     if "finished" not in state or has_log(state) or not Status(state["status"]).is_final:
         return False
     return not any("running" in call for call in state["calls"].values())

@@ -1,12 +1,12 @@
-"""The failed attempts of a workflow's steps. They are kept for operators, and no replay depends on them.
+"""The failed attempts of a workflow's steps. They are kept for operators; replay does not depend on them.
 
     quorumlog/tx/g/GID/failure/STEP/OP/SLOT    one failed attempt
     quorumlog/tx/g/GID/failures                how many of these keys there are
 
-A worker reports a failure as an entry of the kind `error`. It does not go into the journal, since a step may
-fail for weeks: the first failures of a step have a key each, and the later ones share a ring of keys. The
-coordinator numbers them in the write of the worker's request, so a retried request counts once, and the count
-goes on in the next worker. A worker that dies takes the failures that it has not reported with it.
+A worker reports a failure as an `error` entry. Failures are not journaled, since a step may keep failing for
+weeks. Instead, a step's first failures each get a key, and later failures share a ring of keys. The
+coordinator numbers them in the same write as the worker's request, so a retried request counts once and the
+count continues across workers. Unreported failures are lost if the worker dies.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ FIRST_KEPT: Final = 5
 LAST_KEPT: Final = 5
 """How many of the first and the last failures are kept, for each step and each compensation."""
 KEYS_MAX: Final = 2_000
-"""Beyond this many in one workflow, a step gets at most one more, for its last failure without traceback."""
+"""Once a workflow has this many keys, a step gets at most one more: its last failure, without the
+traceback."""
 
 FUNCTION: Final = CallKey("", "action")
 """Stands for the workflow's function, whose failure halts the workflow."""
@@ -39,7 +40,7 @@ class Failure:
     name: str
     """These four describe the step, which may have no entry in the journal yet."""
     number: int
-    """Counts the failures of the step from 1."""
+    """The ordinal of this failure within its step, starting at 1."""
     worker: str
     began_unix_ms: int
     ended_unix_ms: int
@@ -50,7 +51,7 @@ class Failure:
     message: str
     traceback: str
     same_traceback_as: int = 0
-    """In the stored form, instead of `traceback`: the number of one of the first failures."""
+    """Stored instead of `traceback`: the number of an early failure with the same traceback."""
 
     @property
     def key(self) -> CallKey:
@@ -58,13 +59,12 @@ class Failure:
 
 
 def key_range(gid: str) -> tuple[str, str]:
-    """Return the range of all keys of this module."""
     prefix = keys.group(gid) + "failure"
     return prefix, prefix_end(prefix)
 
 
 async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
-    """Return the failures that are kept, of one step or of all. Those of a step are in order."""
+    """Return the retained failures of one step or of all steps, in order within each step."""
     prefix = _prefix(gid, step)
     stored = [encoding.decode(item.value) for item in await kv.range(prefix, prefix_end(prefix))]
     found = [
@@ -81,11 +81,11 @@ async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
 
 
 async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> dict[str, bytes]:
-    """Return the puts that store entries of the kind `error`. The write must be conditional on the workflow's
-    state, as it was before this call."""
+    """Return the puts that store `error` entries. The write must be conditional on the workflow's state as of
+    before this call."""
     counter = keys.group(gid) + "failures"
     counted = await kv.get(counter)
-    used = before = encoding.decode(counted.value) if counted else 0
+    key_count = before = encoding.decode(counted.value) if counted else 0
     puts: dict[str, bytes] = {}
     known: dict[CallKey, list[Failure]] = {}
     for entry in entries:
@@ -94,18 +94,18 @@ async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> d
             known[step] = await read(kv, gid, step)
         failure = _next_failure(step, entry, worker, known[step])
         slot = _slot(failure.number)
-        if used >= KEYS_MAX:
+        if key_count >= KEYS_MAX:
             slot, failure = 0, replace(failure, traceback="", same_traceback_as=0)
         key = f"{_prefix(gid, step)}{slot}"
-        used += key not in puts and await kv.get(key) is None
+        key_count += key not in puts and await kv.get(key) is None
         puts[key] = encoding.encode(failure)
         known[step].append(failure)
-    return puts | ({counter: encoding.encode(used)} if used != before else {})
+    return puts | ({counter: encoding.encode(key_count)} if key_count != before else {})
 
 
 def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failure]) -> Failure:
-    """Return the failure that an entry reports. The entry stands for `attempts` failures, and describes the
-    last."""
+    """Return the failure that an entry reports. An entry covers `attempts` failures and describes
+    the last."""
     traceback = entry.traceback[-TRACEBACK_CHARACTERS_MAX:]
     same = (each.number for each in earlier if each.number <= FIRST_KEPT and each.traceback == traceback)
     first = next(same, 0) if traceback else 0

@@ -23,7 +23,7 @@ PAGE_KEYS: Final = 64
 FILTERED_KEYS: Final = 512
 """How many keys a `FilteredReader` tests before it yields to the event loop."""
 TIME_SLICE_S: Final = 0.002
-"""After working for this long, a search sleeps for as long as it has worked."""
+"""After running this long, a search sleeps for as long as it ran."""
 SLEEP_S_MAX: Final = 0.02
 """The longest such sleep. A time slice that took longer was spent waiting, not working."""
 
@@ -60,8 +60,7 @@ class UnionCursor:
     def __init__(
         self, kv: RangeReader, prefixes: Iterable[str], until: str, *, newest_first: bool = True
     ) -> None:
-        """The cursor ends at `until`, which is exclusive if the newest come first, and otherwise
-        inclusive."""
+        """The cursor ends at `until`: exclusive if `newest_first`, otherwise inclusive."""
         self._cursors = [_IndexCursor(kv, prefix, until, newest_first) for prefix in prefixes]
         self._nearest = min if newest_first else max
 
@@ -73,7 +72,7 @@ class UnionCursor:
 
 
 class IntersectionCursor:
-    """The positions that all of several cursors have. It uses about half of the event loop's time."""
+    """The positions common to several cursors. It uses at most about half of the event loop's time."""
 
     def __init__(self, conditions: Sequence[UnionCursor]) -> None:
         self._conditions = conditions
@@ -81,7 +80,7 @@ class IntersectionCursor:
         self._began_s = self._now_s()
 
     async def scan(self, position: str) -> AsyncIterator[tuple[str, bool]]:
-        """Yield each position after `position` at which a cursor stops, and whether all have it."""
+        """Yield each position after `position` where a cursor stops, and whether all cursors contain it."""
         agreeing = 0
         for cursor in cycle(self._conditions):
             await self._yield_if_due()
@@ -144,16 +143,16 @@ class _IndexCursor:
 class UnfinishedIndex:
     """A `RangeReader` with an in-memory copy of the indexes of unfinished transactions.
 
-    When a transaction finishes, its entry in these indexes is deleted. But a scan of LevelDB steps over each
-    deleted key until a compaction drops it. Most transactions finish at once, so a search for unfinished ones
-    in the store would step over many thousands, and stall its node.
+    A transaction's entry in these indexes is deleted when it finishes, but LevelDB scans must skip each
+    deleted key until a compaction drops it. Most transactions finish quickly, so searching the store for
+    unfinished ones would skip thousands of deleted keys and stall the node.
     """
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv
         self._keys: list[str] = []
-        """In descending order, which puts the newest last. So adding and removing those moves few others,
-        however many workflows have been waiting for long."""
+        """Sorted in descending order, which puts the newest last. Adding and removing recent keys then shifts
+        few elements, however many long-running workflows there are."""
 
     async def load(self) -> None:
         """Read everything again. `receive` keeps it up to date."""
@@ -163,7 +162,6 @@ class UnfinishedIndex:
         self._keys = sorted((item.key for item in items), reverse=True)
 
     def receive(self, change: Change) -> None:
-        """Apply a change of an index."""
         key, value, _ = change
         if not key.startswith(UNFINISHED_INDEXES):
             return

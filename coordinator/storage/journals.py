@@ -68,10 +68,10 @@ def event_digest(data: str) -> bytes:
 
 
 async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[list[dict[str, Any]], int]:
-    """Return entries from the position `start`, where a write began, up to `end`, and their size.
+    """Return the entries from `start` up to `end`, and their size. `start` must be where a write began.
 
-    They are as stored, so a worker also gets the fields that only a later release knows.
-    It stops early once they have `bytes_max`. The caller must have read a `Run` whose length is `end`.
+    Entries are returned as stored, so a worker also gets fields added by later releases. Reading stops once
+    their size reaches `bytes_max`. The caller must have read a `Run` whose length is `end`.
     """
     entries: list[dict[str, Any]] = []
     size = 0
@@ -88,7 +88,7 @@ async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[
 
 
 async def read_all(kv: KV, gid: str) -> list[Entry]:
-    """Return the whole journal, also of a workflow that has ended."""
+    """Return the whole journal, even if the workflow has ended."""
     prefix = f"{keys.group(gid)}journal/"
     chunks = await kv.range(prefix, prefix_end(prefix))
     return [Entry.from_json(entry) for chunk in chunks for entry in encoding.decode(chunk.value)]
@@ -101,11 +101,12 @@ async def parent_of(kv: KV, gid: str) -> str:
 
 
 class Parents:
-    """What the parents of one batch of finished transactions need. Each journal is read once.
+    """Determines which finished transactions in a batch are still needed by a parent. Reads each journal
+    once.
 
-    A parent that has stopped waiting for a child asks how that has ended only when it is rolled back, which
-    may be at any later time. One without a worker asks when it is resumed. So such a child must not be
-    removed.
+    A parent that has stopped waiting for a child requests the child's outcome only during a rollback, which
+    may happen at any later time. A parent without a worker requests it when it is resumed. Until then, the
+    child must not be removed.
     """
 
     def __init__(self, kv: KV) -> None:
@@ -127,7 +128,7 @@ class Parents:
 
 
 def _unsettled_children(journal: Sequence[Entry]) -> set[str]:
-    """Return the children without an outcome, including those that `continue_as_new` has handed on."""
+    """Return the children without an outcome, including those carried over by `continue_as_new`."""
     entries = without_void(journal)
     ended = {entry.id for entry in entries if entry.kind in ("done", "refused", "ended")}
     children = [entry for entry in entries if entry.kind == "child"]

@@ -66,7 +66,8 @@ STATUS: Final = PREFIX + "status/"
 MODEL: Final = PREFIX + "model/"
 MODELS: Final = PREFIX + "models"
 MODELS_COMPLETE: Final = b"0"
-"""The value of `MODELS` once the index by model is complete. Any other is an epoch in which it was."""
+"""The value of `MODELS` once the model index is complete. Any other value is an epoch in which it was
+complete."""
 TAG: Final = PREFIX + "tag/"
 ATTENTION: Final = PREFIX + "attention/"
 LATE: Final = PREFIX + "late/"
@@ -101,7 +102,6 @@ def topic_key(name: str) -> str:
 
 
 def group(gid: str) -> str:
-    """Return the common prefix of all keys of a transaction."""
     return f"{GROUP}{escape(gid)}/"
 
 
@@ -208,11 +208,14 @@ def indexes(transaction: Transaction) -> dict[str, bytes]:
     at = position(transaction)
     is_final = transaction.status.is_final
     time = transaction.finished_unix_ms if is_final else transaction.due
-    found = {status_prefix(transaction.status) + at: b"%d" % time, model_prefix(transaction.model) + at: b""}
+    entries = {
+        status_prefix(transaction.status) + at: b"%d" % time,
+        model_prefix(transaction.model) + at: b"",
+    }
     for tag in transaction.tags:
-        found[tag_prefix(tag) + at] = b""
+        entries[tag_prefix(tag) + at] = b""
     if is_final and transaction.running():
-        found[LATE + at] = b"%d" % transaction.due
+        entries[LATE + at] = b"%d" % transaction.due
     if transaction.attention():
-        found[ATTENTION + at] = b""
-    return found
+        entries[ATTENTION + at] = b""
+    return entries

@@ -1,12 +1,12 @@
-"""The interface to a key-value store that the coordinator needs: five methods.
+"""The five-method key-value interface that the coordinator needs.
 
 `store_kv.py` implements it on the store of this process, and the package `etcd` on an etcd cluster.
 
-**The feed comes first.** When a call returns, the followers have received every change up to the revision
-that it has seen: that of a write, of the change that made a condition fail, of a value that was read, or of
-whatever `catch_up` waited for. Reads are not behind the feed either. The coordinator mixes what it reads with
-what it has learned from the feed. If the feed lagged, it would deny a workflow that it has just created, or
-take its own registration for lost. The only exception is a feed that has reported lost changes.
+**The feed comes first.** When a call returns, followers have received every change up to the revision that
+the call observed: the revision of its write, of the change that failed its condition, of the value it read,
+or that `catch_up` waited for. Reads do not lag the feed either. The coordinator combines reads with state
+built from the feed, so a lagging feed would make it miss a workflow that it just created, or conclude that
+its own registration was lost. The only exception is a feed that has reported lost changes.
 """
 
 from __future__ import annotations
@@ -17,8 +17,6 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 
 class Item(NamedTuple):
-    """A key with its newest value."""
-
     key: str
     value: bytes
     revision: int
@@ -26,15 +24,13 @@ class Item(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A change of a key by a write."""
-
     key: str
     value: bytes | None
     """None if the key was deleted."""
     revision: int
 
 
-@dataclass(slots=True)  # `frozen` would take three times as long to make one
+@dataclass(slots=True)  # `frozen` would make construction three times as slow
 class Write:
     """An atomic, conditional batch of changes."""
 
@@ -45,10 +41,10 @@ class Write:
     deleted_ranges: Sequence[tuple[str, str]] = ()
     """All keys in [start, end)."""
     is_periodic: bool = False
-    """A hint for batching: a timer causes this write, so its caller will not write again right after it."""
+    """A batching hint: the write is triggered by a timer, so no follow-up write is expected."""
     needs_own_revision: bool = False
-    """Whether its revision must order it among all writes. Otherwise it may share one with concurrent writes,
-    if none changes a key that another compares or changes."""
+    """Whether the write needs a unique revision. Otherwise it may share a revision with concurrent writes,
+    provided that none changes a key that another compares or changes."""
 
     @property
     def operations(self) -> int:
@@ -73,7 +69,7 @@ def combined(writes: Iterable[Write]) -> Write:
 
 
 class KVUnavailable(Exception):
-    """The store did not answer in time: there is no majority, or an election took too long."""
+    """The store did not respond in time: there is no quorum, or an election took too long."""
 
     def __init__(self, text: str, *, may_be_applied: bool) -> None:
         super().__init__(text)
@@ -100,23 +96,22 @@ class KV(Protocol):
         ...
 
     async def get(self, key: str) -> Item | None:
-        """Return a key as this node has it. Call `catch_up` first if an older value would be wrong."""
+        """Read a key from the local copy. Call `catch_up` first if a stale value is not acceptable."""
         ...
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
-        """Return the keys in [start, end) in order, as this node has them, and at most `limit` if given.
-
-        `backwards`: begin with the last one.
+        """Read the keys in [start, end) from the local copy, in order, or in reverse order if `backwards`. A
+        nonzero `limit` caps their number.
         """
         ...
 
     async def write(self, write: Write) -> int | None:
-        """Carry out a write and return its revision; None if a condition did not hold."""
+        """Apply a write and return its revision; None if a condition did not hold."""
         ...
 
     def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
-        """Report every change below `prefix` to `receive`, as soon as this node has it. Those below
-        the prefixes `ignored` may be left out. Call the returned function to stop."""
+        """Pass every change under `prefix` to `receive` as soon as this node has it. Changes under the
+        `ignored` prefixes may be omitted. Returns a function that unsubscribes."""
         ...
 
 

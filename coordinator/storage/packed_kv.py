@@ -1,4 +1,4 @@
-"""Packs transactions as they finish, and hides that from the rest of the coordinator (ADR 0049).
+"""Transparently packs transactions as they finish (ADR 0049).
 
 Above this layer, a transaction always has the keys that `coordinator.storage.keys` lists:
 
@@ -11,8 +11,8 @@ Above this layer, a transaction always has the keys that `coordinator.storage.ke
 
 Wider ranges and the feed show the records as they are stored.
 
-The last write is conditional on what this node has read, so the node has all records that were written
-before. Records are deleted by name. One that a concurrent write adds keeps its key, and is read as usual.
+The final write is conditional on the state that this node read, so the node has every earlier record. Records
+are deleted by name, so a record that a concurrent write adds keeps its key and is read as usual.
 """
 
 from __future__ import annotations
@@ -30,8 +30,7 @@ from coordinator.storage.kv import KV, Item, KVUnavailable, Write, combined, pre
 
 RECORDS_MAX: Final = 1_000
 RECORDS_BYTES_MAX: Final = 1 << 20
-"""A transaction with more is not packed: etcd would refuse the write, and compressing would stall the
-node."""
+"""Larger transactions are not packed: etcd would reject the write, and compression would stall the node."""
 ACCEPTED_BYTES: Final = 32 << 10
 """Every store accepts a write of this size. If a larger one is refused, its transaction is not packed."""
 PAGE_RECORDS: Final = 32
@@ -42,15 +41,13 @@ _revision: Final = attrgetter("revision")
 
 
 class PackedKV(CheckedKV):
-    """A `KV` that packs finished transactions in another one. Reads and writes also raise
-    Unreadable."""
+    """A `KV` wrapper that packs finished transactions. Reads and writes also raise Unreadable."""
 
     def __init__(self, kv: KV, *, is_trimmable: bool = False) -> None:
-        """Wrap `kv`. With `is_trimmable`, keep out of the packed record what `coordinator.execution.trimming`
-        must leave."""
+        """With `is_trimmable`, records that `coordinator.execution.trimming` must preserve are not packed."""
         super().__init__(kv)
         self.packs = False
-        """Whether transactions are packed when they finish. Packed ones are read in any case."""
+        """Whether to pack transactions when they finish. Packed transactions are always readable."""
         self._is_trimmable = is_trimmable
         self._tombstones = tombstones.Reader(cast(KV, super()))
 
@@ -124,7 +121,7 @@ class PackedKV(CheckedKV):
         return await self._write_if_unused(write, unused)
 
     async def _write_if_unused(self, write: Write, gids: Iterable[str]) -> int | None:
-        """Carry out a write, on the further condition that these ids have no tombstones."""
+        """Apply a write, with the additional condition that these ids have no tombstones."""
         conditions, is_current = None, False
         while True:
             failed, conditions = conditions, await self._conditions_for_unused(gids)
@@ -138,7 +135,8 @@ class PackedKV(CheckedKV):
                 return revision
 
     async def _conditions_for_unused(self, gids: Iterable[str]) -> dict[str, int] | None:
-        """Return the conditions under which ids have no tombstones; None if one has."""
+        """Return conditions asserting that the ids have no tombstones; None if one of them has a
+        tombstone."""
         conditions = {}
         for gid in gids:
             bucket = await self._tombstones.bucket(gid)
@@ -148,7 +146,7 @@ class PackedKV(CheckedKV):
         return conditions
 
     async def _with_packed(self, write: Write, gid: str) -> Write:
-        """Return a write that puts a finished state, changed so that it packs the transaction if it can."""
+        """Extend a write that puts a finished state so that it also packs the transaction, if possible."""
         key, group = keys.state_key(gid), keys.group(gid)
         state, before = encoding.decode(write.puts[key]), await self._kv.get(key)
         if "calls" not in state:  # a tombstone
@@ -169,17 +167,19 @@ class PackedKV(CheckedKV):
             stored = await self._records(gid, state, before)
         if stored is None:
             return write
-        own = {item.key: item.value for item in stored if not _is_deleted(item.key, write)}
-        own |= {each: value for each, value in write.puts.items() if each.startswith(group)}
-        if _is_too_large(own):
+        to_pack = {item.key: item.value for item in stored if not _is_deleted(item.key, write)}
+        to_pack |= {each: value for each, value in write.puts.items() if each.startswith(group)}
+        if _is_too_large(to_pack):
             return write
         if self._is_trimmable:
-            own.pop(key)
-            own.pop(keys.result_key(gid, encoding.WORKFLOW), None)
+            to_pack.pop(key)
+            to_pack.pop(keys.result_key(gid, encoding.WORKFLOW), None)
             key = keys.packed_key(gid)
-        puts = {each: value for each, value in write.puts.items() if each not in own}
-        puts[key] = packing.pack({each.removeprefix(group): value for each, value in own.items()})
-        return replace(write, puts=puts, deletes=[*write.deletes, *(i.key for i in stored if i.key in own)])
+        puts = {each: value for each, value in write.puts.items() if each not in to_pack}
+        puts[key] = packing.pack({each.removeprefix(group): value for each, value in to_pack.items()})
+        return replace(
+            write, puts=puts, deletes=[*write.deletes, *(i.key for i in stored if i.key in to_pack)]
+        )
 
     async def _records(self, gid: str, state: Mapping[str, Any], before: Item | None) -> list[Item] | None:
         """Return the stored records of a transaction other than its state, in the order of their writes; None
@@ -209,7 +209,7 @@ class PackedKV(CheckedKV):
 
 
 def _gid_in(key: str) -> str | None:
-    """Return the transaction whose group has a key; None if there is none."""
+    """Return the id of the transaction whose key group contains `key`, or None."""
     return keys.gid_in(key) if key.startswith(keys.GROUP) else None
 
 

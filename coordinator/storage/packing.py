@@ -1,8 +1,8 @@
 """Packs several records into one compressed value (ADR 0049). Pure functions.
 
-A packed value is `MAGIC` and a zlib stream. That has a line of JSON with the name and the length of each
-record, and then their values. A finished transaction is packed in this way, and so is a segment of tombstones
-(`coordinator.storage.tombstones`).
+A packed value is `MAGIC` followed by a zlib stream. The stream holds one JSON line with each record's name
+and length, then the record values. Finished transactions and tombstone segments
+(`coordinator.storage.tombstones`) use this format.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ MAGIC: Final = b"\0z1"
 LEVEL: Final = 3
 """Higher levels take twice as long for large values, and save a few percent."""
 UNPACKED_BYTES_MAX: Final = 64 << 20
-"""Far more than is ever packed. A damaged value must not use up the memory."""
+"""Far above any real packed size. It stops a corrupt value from exhausting memory."""
 CACHED_MAX: Final = 8
-"""A reader asks for the records of a transaction one by one, so this many values are kept unpacked."""
+"""The number of unpacked values to cache, since readers fetch a transaction's records one by one."""
 
 _DICTIONARY: Final = (
     b'"status":"failed","reason":"","stopped":false,"started_by":"call_digests":["model":"tcc","confirm":"'
@@ -38,7 +38,7 @@ _DICTIONARY: Final = (
     b'"branch_id":"01","op":"action","node":"","epoch":1,"started_unix_ms":1,"duration_ms":,"result":"done",'
     b'"status_code":200,"detail":"","retry_unix_ms":0}]}'
 )
-"""Text that most records have, which zlib then need not store. It is part of the format: never change it."""
+"""A zlib preset dictionary of text that most records contain. It is part of the format: never change it."""
 
 
 def is_packed(value: bytes) -> bool:
@@ -54,7 +54,7 @@ def pack(records: Mapping[str, bytes]) -> bytes:
 
 @lru_cache(CACHED_MAX)
 def unpack(value: bytes) -> Mapping[str, bytes]:
-    """Return what `pack` was given. Raises ValueError if the value is damaged."""
+    """The inverse of `pack`. Raises ValueError if the value is corrupt."""
     decompressor, records = zlib.decompressobj(zdict=_DICTIONARY), {}
     try:
         data = decompressor.decompress(value[len(MAGIC) :], UNPACKED_BYTES_MAX)
@@ -70,8 +70,8 @@ def unpack(value: bytes) -> Mapping[str, bytes]:
 
 
 def packed(gid: str, records: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the keys and values of a finished transaction once it is packed, given those that it has
-    otherwise, in the order in which they were written. Index entries stay as they are."""
+    """Return the packed keys and values of a finished transaction, given its unpacked records in write order.
+    Index entries are unchanged."""
     group = keys.group(gid)
     own = {key.removeprefix(group): value for key, value in records.items() if key.startswith(group)}
     others = {key: value for key, value in records.items() if not key.startswith(group)}

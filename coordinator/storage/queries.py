@@ -1,11 +1,11 @@
-"""Finds transactions by their properties, page by page, in the order of their creation.
+"""Paginated search for transactions, in creation order.
 
-The cursor of a page is the index position of its last transaction (`coordinator.storage.keys`). The next page
-begins after that, whatever has been added since.
+A page's cursor is the index position of its last transaction (`coordinator.storage.keys`). The next page
+starts after that position, regardless of later inserts.
 
-Some conditions have no index, and two large indexes may have little in common. So a search may pass over any
-number of transactions. A *bounded* one ends its page after `SKIPPED_MAX` of them, however short that is, and
-its cursor is the time at which it has stopped. An id there could be one that the caller must not learn.
+Some conditions have no index, and two large indexes may barely overlap, so a search may skip any number of
+transactions. A *bounded* search ends its page after skipping `SKIPPED_MAX`, even if the page is short. Its
+cursor is then only a timestamp, since an id could be one that the caller is not allowed to see.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Query:
     until_unix_ms: int = 0
     """Only those created before this time."""
     stuck_s: int = 0
-    """Only those still unfinished after this time."""
+    """Only transactions that are still unfinished after this many seconds."""
     needs_attention: bool = False
     limit: int = 100
     cursor: str = ""
@@ -69,7 +69,7 @@ class Page:
     next_cursor: str
     """Empty on the last page."""
     is_short: bool = False
-    """Whether a bounded search has ended it early."""
+    """Whether a bounded search ended the page early."""
 
 
 class Attention(RangeReader, Protocol):
@@ -80,11 +80,11 @@ class Attention(RangeReader, Protocol):
 
 
 async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unfinished: RangeReader) -> Page:
-    """Return the matching transactions, as this node has them. Those that cannot be read are left out,
-    unless the query names them.
+    """Return the matching transactions from the local copy. Unreadable transactions are omitted, unless the
+    query names them.
 
-    `unfinished` has the indexes in `UNFINISHED_INDEXES`. If the query has a `state`, it must
-    have only the workflows in that state.
+    `unfinished` provides the indexes in `UNFINISHED_INDEXES`. If the query has a `state`, it must contain
+    only the workflows in that state.
     """
 
     def source(indexes: Sequence[str]) -> RangeReader:
@@ -114,22 +114,24 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
             for indexes in [*_indexes(query, has_models=has_models)] or [_everything(has_models=has_models)]
         ]
     )
-    found: list[Transaction] = []
+    transactions: list[Transaction] = []
     skipped, last_age = 0, ""
     async for following, is_in_indexes in matches.scan(position):
         age = following.partition("/")[0]
         if query.is_bounded and skipped >= SKIPPED_MAX and age != last_age:
-            return Page(found, last_age + AFTER_SLASH if query.newest_first else last_age, is_short=True)
+            return Page(
+                transactions, last_age + AFTER_SLASH if query.newest_first else last_age, is_short=True
+            )
         last_age = age
         match = await _read_if_matches(kv, following, query, attention) if is_in_indexes else None
         if match is None:
             skipped += 1
-        elif len(found) == query.limit:
-            return Page(found, position)
+        elif len(transactions) == query.limit:
+            return Page(transactions, position)
         else:
-            found.append(match)
+            transactions.append(match)
             position = following
-    return Page(found, "")
+    return Page(transactions, "")
 
 
 async def _is_listed(transaction: Transaction, unfinished: RangeReader) -> bool:

@@ -1,8 +1,8 @@
 """Reads a transaction from the store, and builds the writes that store its changes.
 
-A transaction is spread over several keys (`coordinator.storage.keys`) with JSON values
-(`coordinator.storage.encoding`). Each write replaces its `state`, on condition that this still has the
-revision that was read: a compare-and-swap. The same write updates the indexes.
+A transaction spans several keys (`coordinator.storage.keys`) with JSON values
+(`coordinator.storage.encoding`). Each write replaces its `state` with a compare-and-swap on the revision that
+was read. The same write updates the indexes.
 """
 
 from __future__ import annotations
@@ -62,14 +62,13 @@ from coordinator.transaction import (
 )
 
 LOG_SLACK_CALLS: Final = 100
-"""Extra calls that a log may hold before it is compacted, so that short logs are not compacted all the
-time."""
+"""Extra calls that a log may hold before compaction, so that short logs are not compacted constantly."""
 
 Calls: TypeAlias = Mapping[str, Any]
 """The stored form of calls by name; None for a call that was withdrawn."""
 
 ATTEMPTS_IN_STATE: Final = 8
-"""This many entries of the timeline are stored in `state`. Most transactions need no further keys for it."""
+"""This many timeline entries are stored in `state`, so most transactions need no separate timeline keys."""
 ATTEMPTS_KEPT_FIRST: Final = 20
 ATTEMPTS_KEPT_LAST: Final = 100
 """A long timeline keeps only its first and its last entries."""
@@ -114,7 +113,6 @@ class CallLog(NamedTuple):
 
 
 def replay_log(last: int, entries: Iterable[Calls]) -> CallLog:
-    """Return the log with these entries."""
     calls: dict[str, Any] = {}
     length = 0
     for entry in entries:
@@ -132,15 +130,15 @@ class Stored:
 
     transaction: Transaction
     revision: int = 0
-    """The revision of its state; 0 if it is new. A write that compares it fails if another one came first."""
+    """The revision of the state, which the next write compares; 0 if the transaction is new."""
     indexes: Mapping[str, bytes] = field(default_factory=dict)
     results: frozenset[str] = frozenset()
     """The branches whose results are stored."""
     timeline: Sequence[Any] = ()
     """The part of the timeline that is in the state."""
     was_removed: bool = False
-    """Whether it has only the outcome. It is then a tombstone or, if it still has `indexes`, was trimmed
-    (`coordinator.execution.trimming`)."""
+    """Whether only the outcome remains: in a tombstone or, if `indexes` is not empty, in a trimmed
+    transaction (`coordinator.execution.trimming`)."""
     log: CallLog | None = None
     """The calls, if they are stored as a log."""
     head: Any = None
@@ -195,21 +193,21 @@ class Stored:
         puts[key] = encode(state)
         if not self.revision or transaction.digest != self._stored_digest:
             puts[request_key(gid)] = encode_request(transaction)
-        before, now = self.indexes, indexes(transaction)
-        for index, value in now.items():
+        before, after = self.indexes, indexes(transaction)
+        for index, value in after.items():
             if before.get(index) != value:
                 puts[index] = value
         for index in before:
-            if index not in now:
+            if index not in after:
                 deletes.append(index)
         if transaction.results:
             for branch_id in sorted(transaction.results.keys() - self.results):
                 puts[result_key(gid, branch_id)] = transaction.results[branch_id].encode()
-        self._next = now, timeline, log, head
+        self._next = after, timeline, log, head
         return Write(_conditions(key, self.revision, executor), puts, deletes, deleted_ranges)
 
     def written(self, revision: int) -> None:
-        """Call this when the write of the last `update` was carried out."""
+        """Record that the write from the last `update` was applied."""
         self.revision, self._stored_digest = revision, self.transaction.digest
         self.indexes, self.timeline, self.log, self.head = self._next
         self.results = frozenset(self.transaction.results)
@@ -222,7 +220,7 @@ def _conditions(key: str, revision: int, executor: int) -> dict[str, int]:
 
 
 def branch_put(gid: str, branch: Branch) -> tuple[str, bytes]:
-    """Return the key and the value of a branch that is registered later."""
+    """Return the key and value of a branch that is registered after its transaction began."""
     return branch_key(gid, branch.branch_id), encode(branch_fields(branch))
 
 
@@ -231,22 +229,22 @@ async def read(kv: KV, gid: str) -> Stored | None:
 
     Raises UnknownVersion, Unreadable.
     """
-    found = await kv.get(state_key(gid))
-    if found is None:
+    state_item = await kv.get(state_key(gid))
+    if state_item is None:
         return None
-    state = decode_state(gid, found)
+    state = decode_state(gid, state_item)
     if _names_its_keys(state):  # a range is slower, and makes the store write its delayed changes first
-        request = await kv.get(request_key(gid))  # if it has changed since, so has the state's revision
+        request = await kv.get(request_key(gid))  # any change to it also changes the state's revision
         branches = [await kv.get(branch_key(gid, branch_id)) for branch_id in state.get("branches", ())]
         if request is not None and all(branches):
-            return _assembled(kv, gid, found.revision, state, request, [*filter(None, branches)])
-    items = await kv.range(group(gid) + "branch/", found.key + "\0")
-    if not items or items[-1].key != found.key:
+            return _assembled(kv, gid, state_item.revision, state, request, [*filter(None, branches)])
+    items = await kv.range(group(gid) + "branch/", state_item.key + "\0")
+    if not items or items[-1].key != state_item.key:
         return None
-    *parts, found = items
-    state = decode_state(gid, found)
+    *parts, state_item = items
+    state = decode_state(gid, state_item)
     request = next((part for part in parts if part.key == request_key(gid)), None)
-    return _assembled(kv, gid, found.revision, state, request, parts)
+    return _assembled(kv, gid, state_item.revision, state, request, parts)
 
 
 def _names_its_keys(state: Mapping[str, Any]) -> bool:
@@ -275,8 +273,8 @@ def keys_named_by(gid: str, last: Mapping[str, Any], before: Item | None) -> lis
 
 async def timeline(kv: KV, gid: str) -> list[Attempt]:
     """Return the first and the last attempts of a transaction, as this node has them."""
-    found = await kv.get(state_key(gid))
-    state = decode_state(gid, found) if found else {}
+    state_item = await kv.get(state_key(gid))
+    state = decode_state(gid, state_item) if state_item else {}
     if state and has_log(state) and (head := await kv.get(head_key(gid))):
         state |= decode(head.value)
     attempts = [attempt_from(fields) for fields in state.get("timeline", ())]
@@ -289,7 +287,7 @@ async def timeline(kv: KV, gid: str) -> list[Attempt]:
 def _assembled(
     kv: KV, gid: str, revision: int, state: dict[str, Any], request: Item | None, parts: Sequence[Item]
 ) -> Stored:
-    """Return a transaction or its tombstone. Raises Unreadable if its records do not fit together."""
+    """Return a transaction or its tombstone. Raises Unreadable if its records are inconsistent."""
     if request is None and "calls" not in state:
         return Stored(tombstone_from(gid, state), was_removed=True)
     if request is None and is_over(state):
@@ -297,13 +295,13 @@ def _assembled(
         return Stored(tombstone_from(gid, state), revision, entries, was_removed=True)
     with suppress(LookupError, TypeError, ValueError):
         stored = request and _stored(gid, revision, state, request, parts)
-        if stored and _has_its_steps(stored.transaction):
+        if stored and _has_required_steps(stored.transaction):
             return stored
     raise incomplete(kv, gid, revision)
 
 
-def _has_its_steps(transaction: Transaction) -> bool:
-    """Return whether the branches and URLs exist that the model will look up."""
+def _has_required_steps(transaction: Transaction) -> bool:
+    """Return whether all branches and URLs that the model will look up exist."""
     branches, orders = transaction.branches, transaction.options.orders
     if orders and not all(0 <= each < len(branches) for step in orders for each in (step, *orders[step])):
         return False
@@ -311,10 +309,12 @@ def _has_its_steps(transaction: Transaction) -> bool:
     return all(branch.urls.keys() >= needed or "then" in branch.urls for branch in branches)
 
 
-def _stored(gid: str, revision: int, state: dict[str, Any], asked: Item, parts: Sequence[Item]) -> Stored:
-    """Assemble a transaction. `asked` is the item with its request. `parts` are all its items except the
-    timeline, or empty if it can have only a state and a request."""
-    request = decode(asked.value)
+def _stored(
+    gid: str, revision: int, state: dict[str, Any], request_item: Item, parts: Sequence[Item]
+) -> Stored:
+    """Assemble a transaction. `parts` are all its items except the timeline, or empty if it can have only a
+    state and a request."""
+    request = decode(request_item.value)
     log = head = None
     if has_log(state):
         entries = (decode(item.value) for item in parts if item.key.startswith(group(gid) + "call/"))

@@ -26,7 +26,8 @@ from kvstore.store import Store
 INSTANCES_MAX: Final = 1000
 """The most instances of a service that are read. Each call to the service reads all of them."""
 REGISTRATIONS_BYTES_MAX: Final = 4 << 20
-"""The most that these keys and values may have together. A submitter may name a range with other data."""
+"""The total size limit of these keys and values, since a client may name a range that holds
+unrelated data."""
 
 Items: TypeAlias = Iterable[tuple[bytes, bytes]]
 

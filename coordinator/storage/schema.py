@@ -1,8 +1,8 @@
-"""The form of each kind of record: its key, the shape of its value, and what replaces it if it is damaged.
+"""The schema of each record kind: its key pattern, the shape of its value, and its fallback if it is corrupt.
 
-A record that has this form can be decoded and used without further checks (`coordinator.storage.checked_kv`).
-Fields that are not listed are ignored, since a later release may add some. A new kind of key must be added
-here, or the coordinator ignores it.
+A record that matches can be decoded and used without further checks (`coordinator.storage.checked_kv`).
+Unlisted fields are ignored, since later releases may add fields. Add every new kind of key here, or the
+coordinator will ignore it.
 """
 
 from __future__ import annotations
@@ -207,7 +207,8 @@ _ALERTS: Final = _map(_object({"since": _MS, "seen": _MS, "told": _TEXTS}))
 
 
 def is_newer(state: object) -> bool:
-    """Return whether a later release wrote a decoded state. Then its transaction may have any form."""
+    """Return whether a later release wrote a decoded state. If so, the transaction's records may have any
+    shape."""
     return type(state) is dict and type(state.get("v")) is int and state["v"] > encoding.VERSION
 
 
@@ -224,9 +225,9 @@ class Kind(NamedTuple):
     shape: Shape | None
     """None if the value is not JSON, but any text."""
     fallback: bytes | None = None
-    """A harmless value that is read instead of a damaged one. Without it, a damaged record is left out."""
+    """A harmless value to substitute for a corrupt one. If None, a corrupt record is omitted."""
     is_essential: bool = False
-    """Whether its transaction, schedule or topic cannot go on without its true value."""
+    """Whether the record's transaction, schedule or topic is blocked without the real value."""
     is_intact: Callable[[bytes], bool] | None = None
     """Checks a binary value. If there is a `shape` too, only packed values are binary."""
 
@@ -308,7 +309,7 @@ def _kind_of(key: str) -> Kind | None:
     if found is None or found.lastindex is None:
         return None
     if "%" in key and any(keys.escape(keys.unescape(part)) != part for part in key.split("/")):
-        return None  # another spelling of a name, which would be taken for the true record
+        return None  # a non-canonical spelling, which could be mistaken for the real record
     return _KINDS[found.lastindex - 1]
 
 
@@ -340,7 +341,7 @@ _cached_value_problem: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_value_prob
 
 
 def has_newer_version(state: bytes) -> bool:
-    """Return whether a later release wrote a stored state, which may be damaged."""
+    """Return whether a later release wrote a stored state. `state` may be corrupt."""
     try:
         return is_newer(encoding.decode(state))
     except (ValueError, RecursionError):

@@ -4,13 +4,12 @@
     quorumlog/tx/ids/BITS               a *bucket*: for each id whose hash begins with BITS, the hash and its
                                         segment. An empty value says that it was split: look one bit further
 
-The buckets form a binary trie. One that is missing has no ids, and one that was split stays so. Hence an id
-gets a tombstone only by a write that changes the bucket that anybody has last read for it. A write that is
-conditional on that bucket's revision is therefore conditional on the id having none.
+The buckets form a binary trie. A missing bucket has no ids, and a split is permanent. Adding a tombstone for
+an id therefore always changes the bucket that any reader last saw for that id. A write that is conditional on
+this bucket's revision is thus conditional on the id having no tombstone.
 
-An id is forgotten when its segment is deleted. Its entry stays until the next change of its bucket, and a
-bucket is deleted with the last of its segments. A damaged bucket is rebuilt from the segments by whoever
-needs it.
+An id is forgotten when its segment is deleted. Its entry remains until its bucket next changes, and a bucket
+is deleted with its last segment. A corrupt bucket is rebuilt from the segments on demand.
 """
 
 from __future__ import annotations
@@ -31,7 +30,8 @@ SEGMENT_IDS_MAX: Final = 48
 SEGMENT_BYTES_MAX: Final = 256 << 10
 """The size limit of a segment before compression. A larger tombstone has a segment to itself."""
 BUCKET_IDS_MAX: Final = 128
-"""Each removal rewrites a bucket, so larger ones would fill the history. Smaller ones would be more keys."""
+"""Each removal rewrites a bucket, so larger buckets would bloat the history. Smaller ones would need more
+keys."""
 SEGMENTS_BATCH: Final = 16
 """How many segments are read at a time."""
 SPLIT: Final = b""
@@ -90,10 +90,10 @@ class Reader:
             except Unreadable as error:
                 if bits not in self._repairs:
                     self._repairs[bits] = asyncio.create_task(self._repair(bits, error.revision))
-            await asyncio.shield(self._repairs[bits])  # it may take longer than any request waits
+            await asyncio.shield(self._repairs[bits])  # the repair may outlast the request
 
     async def _repair(self, bits: str, revision: int) -> None:
-        """Replace a damaged bucket. Nobody can add an id to it meanwhile."""
+        """Rebuild a corrupt bucket. No id can be added to it in the meantime."""
         key = keys.IDS + bits
         try:
             if await self._get(bits + "0") or await self._get(bits + "1"):
@@ -139,7 +139,8 @@ class Reader:
 def adding_write(
     tombstones: Mapping[str, bytes], buckets: Mapping[str, Bucket], forget_steady_ms: int, now_steady_ms: int
 ) -> Write:
-    """Return the write that stores tombstones in a new segment. They and their buckets are given by id."""
+    """Return the write that stores tombstones in a new segment. `tombstones` and `buckets` are
+    keyed by id."""
     segment, value = _segment(tombstones, forget_steady_ms)
     added: dict[Bucket, list[_Entry]] = {}
     for gid in tombstones:

@@ -12,7 +12,7 @@ from coordinator.storage.kv import KV, Item, Write, prefix_end
 from quorumlog._protocol.redaction import redact_url
 
 TOPICS_MAX: Final = 1_000
-"""A listing reads them all."""
+"""Bounded because a listing reads every topic."""
 URLS_MAX: Final = 100
 
 
@@ -44,8 +44,8 @@ def subscription(url: str, remark: str) -> Callable[[Topic], None]:
 
 
 def cancellation(url: str) -> Callable[[Topic], None]:
-    """Return the change that removes a URL. It may be masked as in listings, from which DTM's admin page
-    takes it."""
+    """Return the change that removes a URL. The URL may be redacted, since DTM's admin page takes it from a
+    listing."""
 
     def unsubscribe(topic: Topic) -> None:
         found = [url] if url in topic.urls else [each for each in topic.urls if redact_url(each) == url]
@@ -74,7 +74,6 @@ async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
 
 
 async def removed(kv: KV, name: str) -> Write:
-    """Return the write that removes a topic."""
     key = keys.topic_key(name)
     try:
         item = await kv.get(key)

@@ -35,7 +35,8 @@ SCHEDULES: Final = keys.PREFIX + "schedule/"
 LOCKS: Final = keys.PREFIX + "lock/"
 
 HIDDEN_FUNCTIONS_MAX: Final = 2_000
-"""Beyond this many, the settings of all functions that are not announced give way to hiding them."""
+"""Beyond this many settings, those of unannounced functions are dropped, and their values are hidden by
+default."""
 
 
 def parts_of(key: str) -> list[str]:
@@ -83,11 +84,11 @@ class RunState(StrEnum):
     """What an unfinished workflow is doing. This is not stored (`coordinator.workflows.census`)."""
 
     RUNNING = "running"
-    """A live worker has it."""
+    """A live worker owns it."""
     WAITING = "waiting"
     """It is suspended until its timer, event, message, lock or child wakes it."""
     QUEUED = "queued"
-    """It could go on, but lacks a worker or a slot."""
+    """It is runnable, but lacks a worker or a slot."""
     HALTED = "halted"
     """No worker can resume it until an operator retries it, or the code is corrected."""
 
@@ -125,7 +126,7 @@ def schedule_key(name: str) -> str:
 
 
 def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
-    """Return a workflow that has not begun. `arguments` are JSON."""
+    """Return a new, unstarted workflow. `arguments` are JSON."""
     known = {"name": function, "service": service, "arguments": arguments}
     transaction = Transaction(
         gid=gid,
@@ -151,7 +152,7 @@ class FunctionCall(NamedTuple):
 
 
 def call_of(transaction: Transaction) -> FunctionCall | None:
-    """Return what `new` has stored; None for a tombstone, a workflow of DTM's clients or another model."""
+    """Return the call that `new` stored; None for a tombstone, a DTM client's workflow or another model."""
     if transaction.model != "workflow" or transaction.branches or transaction.status is Status.PREPARED:
         return None
     try:
@@ -168,7 +169,7 @@ class Queue:
     running: tuple[str, ...] = ()
     """The workflows that took a slot. Some may have ended since."""
     begun: tuple[int, ...] = ()
-    """When those of the last minute began, by the coordinator's clock."""
+    """The start times within the last minute, by the coordinator's clock."""
     written: tuple[int, ...] = ()
     """When `begun` was updated, by that clock and by the steady one. It may be missing."""
 
@@ -210,7 +211,7 @@ _cached_run: Final = lru_cache(encoding.CACHED_VALUES_MAX)(_decode_run)
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a step of a workflow has ended."""
+    """The outcome of a workflow step."""
 
     kind: str
     """What the function called: step, transaction, post, sleep and so on."""
@@ -218,7 +219,7 @@ class Outcome:
     """The name of the called function, or its URL."""
     status: CallStatus
     data: str
-    """The result as JSON; if it was refused, why."""
+    """The result as JSON, or the reason for a refusal."""
     began_unix_ms: int
     ended_unix_ms: int
     process: str = ""
@@ -228,23 +229,21 @@ class Outcome:
     is_unsure: bool = False
     """Refused, but an earlier attempt may have had an effect."""
     undo: str = ""
-    """What will undo it, if anything does: a function or a URL."""
+    """The compensation, if any: a function or a URL."""
 
     def encode(self) -> bytes:
         return encoding.encode(self)
 
 
 class Step(NamedTuple):
-    """A stored outcome."""
-
     key: CallKey
     outcome: Outcome
     revision: int
-    """Steps have ended in this order."""
+    """Orders steps by completion."""
 
 
 def _known(kind: type, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out what only a later version knows."""
+    """Drop the fields that were added by later versions."""
     return {name: value for name, value in fields.items() if name in kind.__dataclass_fields__}  # type: ignore[attr-defined]
 
 
@@ -258,7 +257,7 @@ def _step(item: Item) -> Step:
 async def outcome_puts(kv: KV, gid: str, key: CallKey, outcome: Outcome) -> dict[str, bytes]:
     """Return the puts that store a new outcome and count it. Raises Conflict beyond the limit.
 
-    The count is no condition of the write, or concurrent steps would have to take turns. So it may be low.
+    The write does not compare the count, which would serialize concurrent steps. The count may thus be low.
     """
     value, counter = outcome.encode(), keys.group(gid) + "outcomes"
     counted = await kv.get(counter)
@@ -289,7 +288,7 @@ async def result(kv: KV, stored: Stored) -> str:
 
 
 async def is_hidden(kv: KV, service: str, function: str | None) -> bool:
-    """Return whether a function's values are hidden. If it is not known, those of any function count."""
+    """Return whether a function's values are hidden. If `function` is None, whether any function's are."""
     item = await kv.get(_hidden_key(service))
     settings: dict[str, bool] = encoding.decode(item.value) if item else {}
     return any(settings.values()) if function is None else settings.get(function, settings.get("", False))
@@ -300,8 +299,8 @@ async def hiding_write(kv: KV, service: str, announced: Mapping[str, bool]) -> W
 
         quorumlog/tx/hidden/SERVICE    true or false for each function; for "", the default of the others
 
-    The setting belongs to the function, and outlives the workers that have announced it. So it also covers
-    the workflows that have ended, and those that no worker has seen yet.
+    The setting belongs to the function and outlives the workers that announced it. It therefore also covers
+    finished workflows, and workflows that no worker has seen yet.
     """
     item = await kv.get(_hidden_key(service))
     before: dict[str, bool] = encoding.decode(item.value) if item else {}

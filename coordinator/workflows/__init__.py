@@ -1,5 +1,4 @@
-"""The coordinator's side of workflows: their journals, and who owns them. Workers run the functions.
+"""The coordinator's side of workflows: journals and their ownership. Workers run the functions.
 
-`requests.py` is the entry point. The state machine itself is in `quorumlog._protocol`. design/workflows.md
-has the design.
+`requests.py` is the entry point. The state machine is in `quorumlog._protocol`. See design/workflows.md.
 """

@@ -1,7 +1,7 @@
-"""What an operator can do to a workflow besides a retry, a rollback and a stop.
+"""Operator actions on a workflow, other than retry, rollback and stop.
 
-Each action is one write, which appends an entry to the journal and records the operator in the timeline. The
-workflow's owner then carries it out. design/workflows.md has the design.
+Each action is one write, which appends a journal entry and records the operator in the timeline. The
+workflow's owner then executes the action. See design/workflows.md.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quorumlog._protocol.rewinds import Rewind, find_step, without_void
 from quorumlog._protocol.state import Run
 
 NAMED_MAX: Final = 20
-"""How many steps a sentence names. It counts the others."""
+"""The limit on steps listed in a message. The rest are only counted."""
 
 
 class Actions:
@@ -55,8 +55,8 @@ class Actions:
         return await self._describe_delivery("message", name, is_new=is_new)
 
     async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
-        """Describe a delivery. A dry run also warns if the workflow waits for something else, as after a
-        typo."""
+        """Describe a delivery. A dry run also warns if the workflow awaits a different name, to
+        catch typos."""
         if not is_new:
             return [f"Nothing changes: it has got the {kind} {name} already."]
         effects = [f"It gets the {kind} {name}."]
@@ -74,7 +74,7 @@ class Actions:
         return [(step.type, step.name) for step in steps if step.type in ("event", "message")]
 
     async def complete(self, step: CallKey, result: str) -> list[str]:
-        """Have a failing step or compensation end with a result. The step may also be given by its name."""
+        """Complete a failing step or compensation with a result. The step may also be identified by name."""
         kv, name = self._flows.deps.kv, ""
 
         async def decide(workflow: Workflow) -> Decision:
@@ -82,10 +82,10 @@ class Actions:
             journal = without_void(await workflow.journal())
             failing = await self._failing_steps(workflow, journal)
             try:
-                found = find_step((each for each in failing if each.type == step.op), step.branch_id)
+                entry = find_step((each for each in failing if each.type == step.op), step.branch_id)
             except NotFound:
-                found = _completion(journal, step, result) or _refuse_to_complete(failing)
-            key, name = CallKey(found.id, step.op), redact(found.name)
+                entry = _completion(journal, step, result) or _refuse_to_complete(failing)
+            key, name = CallKey(entry.id, step.op), redact(entry.name)
             if _completion(journal, key, result):
                 return Decision(workflow.run)
             workflow.action = f"done {key}"
@@ -99,16 +99,16 @@ class Actions:
             if known is None:
                 raise Conflict(f"workflow {self._gid} has ended") from None
             name = known.name
-        what = "compensation" if step.op == "compensate" else "step"
+        label = "compensation" if step.op == "compensate" else "step"
         return [
-            f"The {what} {name} is not retried, and counts as done.",
+            f"The {label} {name} is not retried, and counts as done.",
             "If an attempt is running and succeeds or refuses, that is the outcome instead.",
         ]
 
     async def _failing_steps(self, workflow: Workflow, journal: Sequence[Entry]) -> list[Entry]:
-        """Return an entry `complete`, without a result, for each step or compensation that is failing.
+        """Return a `complete` entry, without a result, for each failing step or compensation.
 
-        In a workflow that has halted, those include the ones that it was about to execute.
+        For a halted workflow, this includes the steps that it was about to execute.
         """
         run = workflow.run
         is_halted = not run.process and (run.is_stopped or bool(run.tried))
@@ -125,7 +125,7 @@ class Actions:
         return [Entry("complete", step_id, op, name) for step_id, name in found.items()]
 
     async def rerun(self, step: str) -> list[str]:
-        """Have a step and all later ones compensated, and then run again. `step` is its id or its name."""
+        """Compensate a step and all later steps, then run them again. `step` is a step id or name."""
         effects: list[str] = []
 
         async def decide(workflow: Workflow) -> Decision:
@@ -151,7 +151,7 @@ class Actions:
         return await self._lift_hold(holds.release, "release", "cannot be released")
 
     async def accept(self) -> list[str]:
-        """Let a workflow go on although it differs from its earlier run."""
+        """Let a workflow continue although it diverges from its earlier run."""
         return await self._lift_hold(holds.accept, "accept", "stays as it is")
 
     async def _lift_hold(

@@ -1,8 +1,8 @@
-"""What operators see of a service: its workers, and how many workflows of each function are in each state.
+"""The operator's view of a service: its workers, and its workflow counts by function and state.
 
-A state is never stored. It follows from where a workflow is in a node's index (`index.py`), which keeps all
-but the waiting ones in small groups. Those that wait may be millions, so they are never read: their number is
-what remains of a function's total.
+States are not stored. They are derived from a workflow's place in the node's index (`index.py`), which keeps
+all but the waiting workflows in small groups. There may be millions of waiting workflows, so they are never
+read: their count is the function's total minus the other states.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class LiveWorker(NamedTuple):
     host: str
     """Empty if the worker has not reported it."""
     functions: tuple[str, ...] | None
-    """None if it announces none, and so may get any workflow."""
+    """None if the worker announced no functions, in which case it may get any workflow."""
     running: int
     silent_s: float
     """The time since its last heartbeat."""
@@ -51,8 +51,7 @@ class Census:
     """A snapshot of one service. Use it before the next `await`."""
 
     def __init__(self, name: str, service: Service, now_s: float, scheduled: Mapping[str, int]) -> None:
-        """Take the snapshot. `now_s` is the monotonic time. `scheduled` has the number of schedules of each
-        function."""
+        """`now_s` is the monotonic time. `scheduled` is the number of schedules per function."""
         self.name = name
         self._service = service
         self._now_s = now_s
@@ -75,20 +74,20 @@ class Census:
         for function, state, gids in self._service.groups():
             counts[function][state] += len(gids)
         for function in sorted({*limits, *self._service.unfinished, *self._scheduled}):
-            found = counts[function]
-            found[RunState.WAITING] = self._service.unfinished[function] - found.total()
+            state_counts = counts[function]
+            state_counts[RunState.WAITING] = self._service.unfinished[function] - state_counts.total()
             yield FunctionLoad(
                 self.name,
                 function,
                 defining[function] + take_any if function else len(announced),
-                {state: found[state] for state in RunState},
+                {state: state_counts[state] for state in RunState},
                 self._scheduled.get(function, 0),
                 *limits.get(function, (0, 0)),
             )
 
     def _heartbeats(self) -> Iterator[tuple[str, Heartbeat]]:
-        """Yield the heartbeats of the live workers. Without unfinished workflows the cluster may be idle, and
-        then no lease expires. So real time decides."""
+        """Yield the heartbeats of live workers. Without unfinished workflows the cluster may be idle, and
+        then leases do not expire, so use real time in that case."""
         service = self._service
         for worker in service.workers():
             if service.runs or not service.heartbeats[worker].is_overdue(self._now_s):
@@ -101,7 +100,9 @@ def in_state(services: Collection[Service], state: RunState, function: str) -> C
     groups = [group for service in services for group in service.groups()]
     if state is not RunState.WAITING:
         return _union(
-            gids for name, its, gids in groups if its is state and (not function or name in (function, ""))
+            gids
+            for name, group_state, gids in groups
+            if group_state is state and (not function or name in (function, ""))
         ).__contains__
     woken = _union(gids for _, _, gids in groups)
     tests = [service.runs.suspended_of(function) for service in services if service.runs.suspended]

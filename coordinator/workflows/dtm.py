@@ -23,7 +23,7 @@ class NotOfDtm(Conflict, Denied):
 
 
 class DtmRequests:
-    """Handles the requests of DTM's workflow clients. Errors are raised as CoordinatorError."""
+    """Handles the requests of DTM's workflow clients. Raises CoordinatorError."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class DtmRequests:
         write: Writer,
         existing: Callable[[str], Awaitable[Stored]],
     ) -> None:
-        """Read transactions with `existing`, which returns their current state."""
+        """`existing` returns the current state of a transaction."""
         self._deps = deps
         self._write = write
         self._existing = existing
@@ -44,7 +44,7 @@ class DtmRequests:
         return await workflows.result(kv, stored), await workflows.steps(kv, gid)
 
     async def note(self, gid: str, key: CallKey, outcome: Outcome, scope: Scope = UNBOUND) -> None:
-        """Store how a step has ended, unless that is known. Raises Conflict."""
+        """Store a step's outcome, unless it is already stored. Raises Conflict."""
         outcome_key = workflows.outcome_key(gid, key)
         while True:
             stored = await self._workflow(gid, scope)
@@ -60,7 +60,7 @@ class DtmRequests:
                     raise Conflict(f"{key} of workflow {gid} already has a different outcome")
 
     async def submit(self, gid: str, status: Status, text: str, scope: Scope = UNBOUND) -> None:
-        """Store how a workflow has ended: `text` is its result, or why it has failed. Raises Conflict."""
+        """Store a workflow's outcome. `text` is its result or failure reason. Raises Conflict."""
         while True:
             stored = await self._workflow(gid, scope)
             transaction = stored.transaction
@@ -83,7 +83,7 @@ class DtmRequests:
         stored = await self._existing(gid)
         known = stored.transaction
         scope.check(known)
-        # A tombstone does not say who ran it, but that of a worker's workflow has a service.
+        # A tombstone does not record who ran the workflow, but a worker's workflow always has a service.
         is_of_worker = (
             known.service not in ("", scope.service) if stored.was_removed else workflows.call_of(known)
         )

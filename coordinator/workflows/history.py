@@ -1,8 +1,8 @@
-"""The history of a workflow: its steps as people see them, derived from its records by a pure function.
+"""A workflow's history: a human-readable list of its steps, derived from its records by a pure function.
 
-The journal is written for replays. A wait has no entry for its end there, its timeout is a step of its own,
-and a step may have no entry before its outcome. `build_history` ends the waits as a replay does (`replay.py`
-in the library), and adds the failed attempts, which are stored beside the journal.
+The journal is designed for replay, not for display: a wait has no end entry, its timeout is a separate step,
+and a step may have no entry before its outcome. `build_history` resolves waits the way replay does
+(`replay.py` in the library), and adds the failed attempts, which are stored outside the journal.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from quorumlog._protocol.redaction import MASK
 from quorumlog._protocol.rewinds import without_void
 
 DEPTH_MAX: Final = 64
-"""Branches that are nested deeper are not told apart."""
+"""Branches nested deeper than this are not distinguished."""
 
 
 class State(StrEnum):
     RUNNING = "running"
     RETRYING = "retrying"
-    """Its last attempt that has ended has failed, and it has no outcome yet."""
+    """The last completed attempt failed, and the step has no outcome yet."""
     WAITING = "waiting"
     DONE = "done"
     REFUSED = "refused"
@@ -63,7 +63,7 @@ class Step:
     worker: str = ""
     claim: int = 1
     attempts: int = 0
-    """The attempts that its outcome reports. That leaves out those of earlier workers, unless the step has a
+    """The attempt count that the outcome reports. It excludes earlier workers, unless the step has an attempt
     limit."""
     last_began: int = 0
     """When the attempt with the outcome began."""
@@ -89,8 +89,6 @@ class Step:
 
 
 class Records(NamedTuple):
-    """The stored records of one workflow."""
-
     outcomes: Sequence[workflows.Step] = ()
     """The steps that were stored without a journal, as DTM's clients do."""
     mailbox: Sequence[tuple[str, str]] = ()
@@ -100,7 +98,7 @@ class Records(NamedTuple):
 
 class History(NamedTuple):
     steps: list[Step]
-    """In the order in which they were first recorded."""
+    """In the order first recorded."""
     children: list[str]
     unreceived: list[Entry]
     """The events and messages for which no step has waited."""
@@ -117,7 +115,7 @@ def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, h
         reader.read(Entry("event", name=name, data=data))
     entries, closures = without_void(records.entries), defaultdict(list)
     for entry in entries:
-        if entry.kind == "closed":  # it is recorded later than it has happened
+        if entry.kind == "closed":  # recorded later than it took effect
             closures[entry.seen].append(entry.id)
     for position, entry in enumerate(entries):
         for scope in closures.get(position, ()):
@@ -138,8 +136,6 @@ def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, h
 
 
 class _Reader:
-    """Reads the records of a workflow in order."""
-
     def __init__(self, deadlines: Mapping[str, int]) -> None:
         self.steps: dict[CallKey, Step] = {}
         self.children: dict[str, None] = {}
@@ -152,7 +148,7 @@ class _Reader:
         self._open: dict[str, Step] = {}
         """The steps without an outcome, by id."""
         self._in_branches: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-        """For the prefix of a branch: the steps in the branches that it has begun, by the number of each."""
+        """By branch prefix: the steps in its child branches, sorted by branch number."""
         self._closed: set[str] = set()
         self._timeouts: dict[str, int] = {}
         """The deadlines of the timers that belong to waits."""
@@ -214,7 +210,7 @@ class _Reader:
     def read_outcome(self, stored: workflows.Step, now: int) -> None:
         """Read a step that was stored without a journal, as by DTM. A sleep is stored when it begins."""
         outcome, is_done = stored.outcome, stored.outcome.status is CallStatus.SUCCEED
-        key = CallKey(stored.key.branch_id or "00", stored.key.op)  # DTM's client in Go has no first id
+        key = CallKey(stored.key.branch_id or "00", stored.key.op)  # DTM's Go client omits the first id
         deadline = int(outcome.data) if re.fullmatch(r"[0-9]{1,14}", outcome.data) else 0
         if outcome.kind == "timer":
             self._timeouts[key.branch_id] = deadline
@@ -238,7 +234,7 @@ class _Reader:
             step.result = outcome.data or None
 
     def read_failures(self, failures: list[Failure]) -> None:
-        """Read the failures of one step. They outlast a rewind, but then say nothing about its state."""
+        """Read one step's failures. Failures survive a rewind, but then no longer affect the step's state."""
         failure = failures[-1]
         step, is_current = self.steps.get(failure.key), failure.ended_unix_ms >= self._rewound_at
         if step is None and not is_current:
@@ -255,10 +251,12 @@ class _Reader:
             step.state, step.worker = State.RETRYING, failure.worker
 
     def close(self, scope: str) -> None:
-        """End the steps that the function has stopped waiting for. One that runs may still get an outcome.
+        """Cancel the steps that the function has stopped waiting for. A running step may still get an
+        outcome.
 
-        A scope is a single step, or concurrent branches. The id of those is the prefix of the first one, such
-        as `03.`. The others have the next numbers, and the journal does not say how many there are.
+        A scope is a single step, or a set of concurrent branches identified by the first branch's prefix,
+        such as `03.`. The other branches have the following numbers, and the journal does not record their
+        count.
         """
         self._closed.add(scope)
         self._end(scope, State.CANCELLED, 0)
@@ -366,19 +364,19 @@ def open_steps(steps: Iterable[Step]) -> list[Step]:
 def with_steps(
     workflow: Transaction, steps: Sequence[Step], timeline: Sequence[Attempt], *, is_hidden: bool
 ) -> tuple[Transaction, list[Attempt]]:
-    """Return a workflow as if the coordinator had called its steps, and its timeline with their attempts.
+    """Return a workflow with its steps represented as calls, and its timeline with their attempts.
 
-    A step that has neither ended nor failed is left out.
+    Steps that have neither finished nor failed are omitted.
     """
     calls, attempts = dict(workflow.calls), [*timeline]
     urls: dict[str, dict[str, str]] = {}
     for step in steps:
-        own = [*_attempts(step, is_hidden=is_hidden)]
-        if own:
+        step_attempts = [*_attempts(step, is_hidden=is_hidden)]
+        if step_attempts:
             ops = urls.setdefault(step.key.branch_id, {"compensate": step.undo} if step.undo else {})
             ops[step.key.op] = step.name or ("sleep" if step.type == "sleep" else "")
-            calls[step.key] = _call(step, own[-1].result)
-            attempts += own
+            calls[step.key] = _call(step, step_attempts[-1].result)
+            attempts += step_attempts
     branches = [*workflow.branches, *(Branch(branch_id, urls[branch_id]) for branch_id in sorted(urls))]
     attempts.sort(key=lambda attempt: attempt.started_unix_ms)
     numbered = [replace(attempt, number=number) for number, attempt in enumerate(attempts, 1)]

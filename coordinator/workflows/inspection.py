@@ -1,4 +1,4 @@
-"""Reads what operators see of one workflow, as this node has it."""
+"""Reads the operator's view of one workflow from the local copy of the store."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
     run, now = workflows.run(state.value) if state else Run(""), flows.now()
     deadlines = {timer: now.unix_ms + due - now.steady_ms for timer, due in run.timers.items()}
     latest_arguments = await _text(kv, journals.arguments_key(gid))
-    is_first_run = not latest_arguments  # `continue_as_new` drops the journal, but not what was before it
+    is_first_run = not latest_arguments  # `continue_as_new` drops the journal, but not older records
     found = Records(
         await workflows.steps(kv, gid) if is_first_run else (),
         await mailbox(kv, call.service, gid) if call and is_first_run else (),
@@ -73,7 +73,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
 
 
 async def peek(flows: Workflows, gid: str) -> Transaction | None:
-    """Return a transaction without catching up; None if there is none, or it is damaged."""
+    """Return a transaction without catching up; None if it is missing or corrupt."""
     with suppress(Unreadable), TRANSLATING_ERRORS:
         stored = await records.read(flows.deps.kv, gid)
         return stored.transaction if stored else None
@@ -85,7 +85,7 @@ async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
     with TRANSLATING_ERRORS:
         if call := workflows.call_of(transaction):
             return await workflows.is_hidden(flows.deps.kv, call.service, call.function)
-        is_tombstone = transaction.model == "workflow" and not transaction.tags  # it has lost its function
+        is_tombstone = transaction.model == "workflow" and not transaction.tags  # the function name is gone
         return is_tombstone and await workflows.is_hidden(flows.deps.kv, transaction.service, None)
 
 

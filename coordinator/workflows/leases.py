@@ -1,4 +1,4 @@
-"""Decides when the lease of a worker has expired. Time in which the cluster was down does not count."""
+"""Decides when a worker's lease has expired. Cluster downtime does not count."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ class Heartbeat(NamedTuple):
     """How long the worker may be silent; 0 if it has shut down."""
     seen_s: float
     functions: Functions | None = None
-    """None if it announces none. Then it may get any workflow."""
+    """None if the worker announced no functions, in which case it may get any workflow."""
     host: str = ""
     format: int = 0
     """The newest format of journals that it reads; 0 if it has announced none."""
 
     @property
     def is_outdated(self) -> bool:
-        """Whether this node would have refused it. A node of the previous release has given it the lease."""
+        """Whether this node would have rejected the worker. A node of the previous release granted
+        the lease."""
         return 0 < self.format < UNNUMBERED_FORMAT
 
     def is_overdue(self, now_s: float) -> bool:
@@ -35,14 +36,14 @@ class Heartbeat(NamedTuple):
 
 
 class LeaseClock:
-    """A clock that moves only with the writes that this node sees. After an outage, all leases start anew."""
+    """A clock that advances only when this node sees a write. After an outage, all leases restart."""
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self.now_s = self._available_since_s = monotonic_s()
 
     def tick(self) -> None:
-        """Note that a write has arrived."""
+        """Advance the clock. Call this whenever a write arrives."""
         last_s, self.now_s = self.now_s, self._monotonic_s()
         if self.now_s - last_s > OUTAGE_S:
             self._available_since_s = self.now_s

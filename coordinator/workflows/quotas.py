@@ -1,7 +1,7 @@
-"""Limits how many services, workers and queues there are, and removes those that are no longer used.
+"""Limits the number of services, workers and queues, and removes unused ones.
 
-Every node keeps all of them in memory. A limit refuses only a new name, so what was stored beyond it keeps
-working. It is checked against the index, so requests that are in flight together can exceed it a little.
+Every node keeps all of them in memory. A limit rejects only new names, so existing names beyond it keep
+working. Limits are checked against the index, so concurrent requests can exceed them slightly.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Quotas:
         scheduled: Callable[[], Collection[str]],
         write: Writer,
     ) -> None:
-        """Count the services in `index`, and those with schedules, which `scheduled` returns."""
+        """`scheduled` returns the services that have schedules. They count along with those in `index`."""
         self._deps = deps
         self._index = index
         self._scheduled = scheduled
@@ -77,8 +77,8 @@ class Quotas:
             )
 
     async def sweep(self, *, is_full: bool = False) -> None:
-        """Delete idle queues, and the leases of services whose workers are all gone, unless that was done
-        recently. `is_full` says that a worker was refused, which may be the only one that is left."""
+        """Delete idle queues, and the leases of services whose workers are all dead, unless a sweep ran
+        recently. `is_full` means that a worker was rejected, and it may be the only live worker."""
         now_s = self._deps.clock.monotonic_s()
         if now_s < self._sweep_at_s:
             return
@@ -88,7 +88,7 @@ class Quotas:
             await self._write(Write(revisions, deletes=[*revisions]))
 
     def _unused(self, name: str, service: Service, is_full: bool) -> Iterator[tuple[str, int]]:
-        """Yield the keys of a service that hold no information, with their revisions."""
+        """Yield a service's obsolete keys, with their revisions."""
         for function, queue in service.queues.items():
             if function not in service.limited and not recent_starts(queue, self._deps.clock):
                 yield workflows.queue_key(name, function), service.queue_revisions[function]

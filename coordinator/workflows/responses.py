@@ -43,13 +43,13 @@ class Busy(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """The id belongs to a workflow of the same function, whose arguments have another text."""
+    """The id belongs to a workflow of the same function whose serialized arguments differ."""
 
     arguments: str
 
 
 class Hints(NamedTuple):
-    """Hints for a worker. It learns the truth by asking about each workflow."""
+    """Hints for a worker, which must confirm each one with a request."""
 
     free: list[str]
     """Workflows that it can claim."""
@@ -60,13 +60,11 @@ class Hints(NamedTuple):
 
 
 class Location(NamedTuple):
-    """Where a workflow runs."""
-
     service: str
     process: str
     """The worker; "" if none runs it."""
     waits_for: Literal["", "operator", "turn", "lock", "wait"] = ""
-    """What it needs before it can go on. "wait" is the timer, message or child of a suspended workflow."""
+    """What blocks the workflow. "wait" is a suspended workflow's timer, message or child."""
     locks: Sequence[str] = ()
     """The keys that it holds, or waits for."""
     blocked_by: Sequence[str] = ()

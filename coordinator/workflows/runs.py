@@ -1,4 +1,5 @@
-"""The states of a service's unfinished workflows in memory. Most may be suspended, so those take little."""
+"""The in-memory states of a service's unfinished workflows. Most may be suspended, so those are
+kept compact."""
 
 from __future__ import annotations
 
@@ -49,7 +50,8 @@ class Runs(Mapping[str, Run]):
         self.suspended.pop(gid, None)
 
     def suspended_of(self, function: str) -> Callable[[str], bool]:
-        """Return a test for the suspended workflows of a function, or with "" of any. It decodes none."""
+        """Return a test for the suspended workflows of a function ("" for any) that does not decode their
+        states."""
         if not function:
             return self.suspended.__contains__
         field = encoding.encode({"function": function})[1:-1]

@@ -1,7 +1,7 @@
-"""Gives workflows the slots of functions that have `at_once` or `per_minute`.
+"""Allocates slots to workflows whose function has an `at_once` or `per_minute` limit.
 
-The write that claims such a workflow also updates its function's queue, on condition that this is unchanged.
-Of concurrent writes, only one would succeed. So a node combines its claims of one queue into one write.
+The write that claims such a workflow also updates the function's queue with a compare-and-swap. Concurrent
+writes would conflict, so a node batches its claims for one queue into a single write.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class Slots:
         self._waiters: WeakValueDictionary[str, _Waiters] = WeakValueDictionary()
 
     async def take(self, service: str, gid: str, run: Run, write: Write) -> int | None:
-        """Carry out the write that claims a workflow, and take a slot with it. `run` has its limits.
+        """Apply the write that claims a workflow, and take a slot in the same write. `run` carries the
+        limits.
 
         Returns the revision, or None if the claim must be decided again. Raises NoSlot, CoordinatorError.
         """
@@ -97,9 +98,9 @@ class Slots:
             claim.outcome, claim.is_done = outcome, True
 
     async def _in_use(self, service: str, queue: Queue) -> Queue:
-        """Return a queue without what no longer counts against its limits."""
+        """Return a queue without the entries that no longer count against its limits."""
         known, clock = self._index.service(service), self._deps.clock
-        # Slots are taken only by writes of the queue, so a workflow without one has none until this write.
+        # Only queue writes take slots, so a workflow without a slot cannot gain one before this write.
         running = [gid for gid in queue.running if known.has_slot(gid) or await self._has_slot(service, gid)]
         return Queue(tuple(running), recent_starts(queue, clock), (clock.now(), clock.steady.now()))
 

@@ -55,7 +55,7 @@ class Workflow:
         self.limits: Run | None = None
         """If the decision takes a slot: the state before it, with the limits that apply."""
         self.action = ""
-        """If an operator has asked for the decision: what the timeline calls it."""
+        """The timeline's name for the action, if an operator requested the decision."""
         self._item = item
         self._conditions = {item.key: item.revision}
         self._stored: Stored | None = None
@@ -99,7 +99,7 @@ class Workflow:
             puts[journals.chunk_key(self.gid, first)] = encoding.encode(
                 [*map(Entry.to_json, decision.entries)]
             )
-        if locks != self.run.locks:  # it asks for all at once, and releases all at once
+        if locks != self.run.locks:  # locks are requested and released all at once
             puts |= {workflows.ticket_key(self.service, key, self.gid): b"" for key in locks}
             deletes += (workflows.ticket_key(self.service, key, self.gid) for key in self.run.locks)
         if run.generation != self.run.generation:
@@ -117,7 +117,7 @@ class Workflow:
 
 
 class Applied(NamedTuple):
-    """The result of an update: the workflow as it was read, and the decision that was stored."""
+    """The result of an update: the workflow as read, and the stored decision."""
 
     before: Workflow
     decision: Decision
@@ -152,7 +152,7 @@ class WorkflowStore:
         quotas: Quotas,
         slots: Slots,
     ) -> None:
-        """Reject new workflows while `refusal` returns an error."""
+        """New workflows are rejected while `refusal` returns an error."""
         self._deps = deps
         self._write = write
         self._refusal = refusal
@@ -186,8 +186,8 @@ class WorkflowStore:
             await self._deps.kv.catch_up()
 
     async def read(self, service: str, gid: str) -> Workflow:
-        """Read a workflow from this node's copy of the store, which may be behind. One without a journal
-        gets one first. Raises NotRunning."""
+        """Read a workflow from the local, possibly stale, copy of the store. A legacy workflow without a
+        journal is converted first. Raises NotRunning."""
         kv = self._deps.kv
         while item := await kv.get(workflows.run_key(service, gid)):
             workflow = Workflow(kv, service, gid, item, workflows.run(item.value))
@@ -206,14 +206,12 @@ class WorkflowStore:
     ) -> Applied:
         """Read a workflow, call `decide`, and write the decision. Retry after a conflicting write.
 
-        This node's copy may be stale, and only a successful write proves that it was not. So after an error,
-        or a decision that changes nothing, the node catches up and decides again. A decision that takes a
-        slot may also raise NoSlot.
+        The local copy may be stale, and only a successful write validates it. After an error or a no-op
+        decision, the node therefore catches up and decides again. A decision that takes a slot may also raise
+        NoSlot.
 
-        A lock serializes this node's updates of one workflow, since only one of concurrent writes could
-        succeed.
-
-        The same write records the action of an `operator`. A dry run writes nothing.
+        A lock serializes this node's updates of one workflow, since concurrent writes would conflict. The
+        same write records the action of an `operator`. A dry run writes nothing.
         """
         async with self._locks.setdefault(gid, asyncio.Lock()):
             return await self._apply(service, gid, decide, operator)
@@ -280,7 +278,7 @@ async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
             continue
         child = stored.transaction
         if child.service != parent.service and await parent_of(kv, gid) != parent.gid:
-            continue  # its result is not for this service to see
+            continue  # this service may not see the result
         has_succeeded = child.status is Status.SUCCEED
         text = await workflows.result(kv, stored) if has_succeeded else child.outcome().reported_reason
         size += len(text) + 200

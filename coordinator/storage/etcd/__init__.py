@@ -1,11 +1,11 @@
 """Implements the key-value interface on an etcd cluster (ADR 0034).
 
-Each process keeps a *mirror*: a copy of the coordinator's keys, which it loads at one revision and updates
-from one watch. It reads only from the mirror, and the same events are its feed. So, as on a member of our own
-store, no read is ahead of the feed or behind it.
+Each process keeps a *mirror*: a copy of the coordinator's keys, loaded at one revision and updated from a
+single watch. All reads use the mirror, and the watch events are also the change feed. As on a member of our
+own store, reads are therefore never ahead of the feed or behind it.
 
-Every txn also puts the key `marker`, whether its conditions hold or not. So each has an event, and the
-revision of the marker is that of the last write of any process:
+Every txn also puts the key `marker`, whether or not its conditions hold. Each txn thus produces an event, and
+the marker's revision identifies the latest write by any process:
 
     write      sends a txn, and waits until the mirror has its revision
     catch_up   reads the marker linearizably, and waits until the mirror has its revision

@@ -1,13 +1,12 @@
 """The key-value interface on etcd: reads from the mirror, and writes with group commit.
 
-Writes that arrive while a txn is in flight share the next one. `quorumlog._protocol.pacing` decides how long
-that waits for the previous one.
+Writes that arrive while a txn is in flight share the next txn. `quorumlog._protocol.pacing` decides how long
+a txn waits for its predecessor. Each txn puts the marker and nests one txn per write, so that every write has
+its own conditions.
 
-A txn puts the marker, and has a nested txn for each write, so that each has its own conditions.
-
-etcd limits the *width* of a txn: the number of its conditions or its operations, whichever is larger. A
-nested txn may be as wide as the ones around it leave room for. So a write with too many operations still
-fits, and is still atomic, if they are nested once more.
+etcd limits the *width* of a txn: the number of its conditions or operations, whichever is larger. A nested
+txn may use the width that its enclosing txns leave over. A write with too many operations therefore still
+fits, atomically, if its operations are nested one level deeper.
 """
 
 from __future__ import annotations
@@ -28,24 +27,23 @@ from quorumlog._protocol.pacing import Pacer, Round
 TIMEOUT_S: Final = 3.0
 """The timeout for a request to etcd, and again for its event. It is long enough for an election."""
 HEARTBEAT_TIMEOUT_S: Final = 5.0
-"""How long an executor may be silent. It outlasts a heartbeat that times out at a frozen member of etcd, or
-whose event comes late. On our own store, a process and its member fail together."""
+"""The executor heartbeat timeout. It outlasts a heartbeat that times out at a frozen etcd member, or whose
+event is delayed. Our own store needs no such margin, because a process and its member fail together."""
 GROUP_WAIT_S_MAX: Final = 0.1
-"""The longest wait for the previous txn, even at the pacer's limit. Lost ones must not delay all others until
-they time out."""
+"""The longest wait for the previous txn, even at the pacer's limit. A lost txn must not block all others
+until it times out."""
 PROBE_INTERVAL_S: Final = 1.0
-"""How often a process catches up by itself. Otherwise an idle one would not notice that its watch is dead."""
+"""The interval of background catch-ups. Without them, an idle process would not notice a dead watch."""
 
 WIDTH_MAX: Final = 128
 """The default of etcd's --max-txn-ops."""
 GROUP_WRITES_MAX: Final = 31
-"""With the marker, they leave 96 of the width for each write."""
+"""Together with the marker, this leaves each write a width of 96."""
 GROUP_BYTES_MAX: Final = 256 << 10
-"""Far below the 1.5 MiB of etcd's --max-request-bytes. A larger write is sent alone, so that etcd refuses
-none but itself."""
+"""Far below etcd's --max-request-bytes of 1.5 MiB. A larger write is sent alone, so that its rejection
+affects no other write."""
 CHUNK_OPERATIONS: Final = 24
-"""How many operations of a very wide write are nested together. It leaves room for 102 such chunks, or
-conditions."""
+"""The operations per nested txn of a very wide write. This leaves width for 102 chunks or conditions."""
 
 PUT_MARKER: Final = Put(MARKER)
 
@@ -56,8 +54,7 @@ class _PendingWrite(NamedTuple):
 
 
 class EtcdKV:
-    """A `KV` on an etcd cluster, with a client that is open. Call `load`, and keep `run` running while it is
-    in use."""
+    """A `KV` on an etcd cluster. It needs an open client. Call `load`, then keep `run` running during use."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -73,7 +70,6 @@ class EtcdKV:
         return self._mirror.cluster_id
 
     async def load(self) -> None:
-        """Read all of the coordinator's keys. Raises ClientError, MirrorLost."""
         await self._mirror.load()
 
     async def run(self) -> None:
@@ -184,8 +180,8 @@ class EtcdKV:
         return True
 
     async def _reach(self, header: Header, before: int, revision: int, *, is_write: bool) -> None:
-        """Wait until the mirror has a revision that a response has named. The mirror had `before` when the
-        request was sent. Raises KVUnavailable."""
+        """Wait until the mirror reaches the revision of a response. `before` is the mirror's revision when
+        the request was sent. Raises KVUnavailable."""
         try:
             self._mirror.check(header, before)
             async with asyncio.timeout(TIMEOUT_S):
@@ -197,7 +193,7 @@ class EtcdKV:
             raise KVUnavailable(late, may_be_applied=is_write) from None
 
     def _lose(self, error: MirrorLost, *, may_be_applied: bool) -> KVUnavailable:
-        """End `run`. Return the error for the request that has noticed."""
+        """Stop `run`, and return the error for the request that detected the loss."""
         self._lost = self._lost or error
         self._is_lost.set()
         return KVUnavailable(str(error), may_be_applied=may_be_applied)

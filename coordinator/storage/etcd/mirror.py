@@ -22,26 +22,26 @@ logger = logging.getLogger(__name__)
 RETRY_BACKOFF_S: Final = 0.2
 STALL_S_MIN: Final = 0.5
 STALL_S_MAX: Final = 8.0
-"""A watch is replaced if it owes events and sends none for this long, as at a member that is frozen. The time
-doubles while that does not help: etcd may need long to find the events for a watch that is far behind."""
+"""A watch is replaced if events are outstanding and none arrives for this long, as on a frozen member. The
+timeout doubles while replacing does not help, since etcd may be slow to serve a watch that is far behind."""
 
 PAGE_KEYS: Final = 2_000
 PAGE_BYTES: Final = 2 << 20
-"""The size that a page should have. It is in memory several times while it is decoded."""
+"""The target page size. Decoding a page holds several copies of it in memory."""
 PAGE_BYTES_MAX: Final = 8 << 20
 """A larger page is refused before it is received, unless it has only one key."""
 PAGE_TIMEOUT_S: Final = 60.0
-"""A page that will be refused may have hundreds of megabytes."""
+"""Generous, because an oversized page can be hundreds of megabytes before it is rejected."""
 
 CACHE_KIB: Final = 64 << 10
 """Enough for some 50,000 small transactions. Most reads are of the latest ones."""
 
 
 class SortedMap:
-    """Keys in order, with their values and revisions, in a bounded amount of memory.
+    """A sorted map from keys to values and revisions, with bounded memory use.
 
-    They are in a temporary database of SQLite. What does not fit into its cache goes to a file that has no
-    name, and so ends with the process. All methods raise sqlite3.Error if that file cannot be written.
+    It is backed by a temporary SQLite database. Data that exceeds the cache spills to an unlinked file, which
+    disappears with the process. All methods raise sqlite3.Error if that file cannot be written.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class SortedMap:
 
 
 class MirrorLost(Exception):
-    """The mirror cannot be kept any longer. Only a new process can go on."""
+    """The mirror can no longer be maintained. The process must restart."""
 
     @classmethod
     def of_file(cls, error: sqlite3.Error) -> MirrorLost:
@@ -106,7 +106,7 @@ class Mirror:
         self._client = client
         self._followers: list[_Follower] = []
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
-        """A heap, by the revision that each waits for."""
+        """A heap, ordered by awaited revision."""
         self._numbers = count()
         self._needed = 0
         """The latest revision that is known to have an event."""
@@ -142,7 +142,7 @@ class Mirror:
             )
 
     async def load(self) -> None:
-        """Read all keys, and replace the copy by them. Raises ClientError, MirrorLost."""
+        """Reload all keys, replacing the current copy. Raises ClientError, MirrorLost."""
         header = (await self._client.range(PREFIX, count_only=True)).header
         self.check(header, self.revision)
         loaded = SortedMap()
@@ -184,7 +184,7 @@ class Mirror:
                 raise MirrorLost.of_file(error) from error
 
     async def _watch_until_stalled(self) -> None:
-        """Apply events until the watch breaks, or stops sending those that it owes."""
+        """Apply events until the watch breaks, or stalls while events are outstanding."""
         watching = asyncio.create_task(self._watch())
         try:
             while True:
@@ -205,8 +205,8 @@ class Mirror:
     async def _watch(self) -> None:
         """Apply events until the stream breaks.
 
-        The watch begins with a revision that the mirror has already. If it began with the next one, and
-        history was compacted at exactly that, older releases of etcd would silently leave out its deletes.
+        The watch starts at a revision that the mirror already has. If it started at the next revision, and
+        history was compacted at exactly that revision, older etcd releases would silently omit its deletes.
         """
         changes: list[Change] = []
         watch = self._client.watch_prefix(PREFIX, start_revision=self.revision, tell_stale=True)
@@ -248,9 +248,9 @@ class Mirror:
 async def read_pages(client: Client, revision: int) -> AsyncGenerator[RangeResult, None]:
     """Yield the coordinator's keys as of a revision. Raises ClientError.
 
-    For each page, etcd counts all keys up to the end of the range, which would make loading quadratic. So a
-    request covers only the prefix that the keys of the last page have in common. When that is exhausted, it
-    is shortened.
+    For each page, etcd counts all keys up to the end of the range, which would make loading quadratic. Each
+    request therefore covers only the common prefix of the previous page's keys. When that prefix is
+    exhausted, it is shortened.
     """
     within = PREFIX.encode()
     limit = PAGE_KEYS
