@@ -1,4 +1,4 @@
-"""The cluster's ack policy (semi-sync), and its state. `acks` has the acknowledgements of one write."""
+"""The cluster's ack policy (semi-sync) and its state. See `acks` for per-write acknowledgements."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from kvstore.pb import ack_pb2
 
 
 class AckRule(NamedTuple):
-    """Requires `count` members whose label has this value; if the value is "", members with `count` different
-    values of the label."""
+    """A rule requiring acknowledgements from `count` members whose `label` equals `value`. If `value` is "",
+    the members must instead have `count` distinct values of the label."""
 
     label: str
     value: str
-    count: int  # type: ignore[assignment] # shadows tuple.count, which nobody calls
+    count: int  # type: ignore[assignment] # shadows tuple.count, which is unused
 
     def __str__(self) -> str:
         return f"{self.label}={self.value}:{self.count}" if self.value else f"{self.label}:{self.count}"
@@ -26,8 +26,7 @@ class AckRule(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AckSettings:
-    """The ack policy. In `Client.ack_set`, None leaves a setting as it is. A server always reports all
-    settings."""
+    """The ack policy. In `Client.ack_set`, None leaves a setting unchanged. Servers report all settings."""
 
     replicas: int | None = None
     rules: tuple[AckRule, ...] | None = None
@@ -47,7 +46,7 @@ class AckSettings:
 
 @dataclass(frozen=True, slots=True)
 class AckMember:
-    """One member, as the ack policy sees it."""
+    """A member's replication status, as tracked for the ack policy."""
 
     member_id: int
     name: str
@@ -55,58 +54,58 @@ class AckMember:
     is_leader: bool
     labels: tuple[tuple[str, str], ...]
     is_known: bool
-    """Whether the responding member knows the following fields."""
+    """Whether the responding member has values for the following fields."""
     is_heard: bool
     persisted_index: int
     applied_index: int
-    """0 if the member was never asked for it. The value is stale unless something requires the stage
-    `applied` now: see `AckStatus.tells_applied`."""
+    """0 if it was never requested from the member. The value is stale unless the stage `applied` is currently
+    required: see `AckStatus.tells_applied`."""
     lag_entries: int
     lag_bytes: int | None
-    """None unless the leader answered: only it knows."""
+    """None unless the response came from the leader."""
     last_ack_age_ms: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class AckHealth:
-    """Whether a write that began now would meet the ack policy."""
+    """Whether a write started now would meet the ack policy."""
 
     is_met: bool | None = None
-    """None if no policy is on, or if that is unknown, as without a leader."""
+    """None if no policy is enabled or the answer is unknown, for example without a leader."""
     blocked_by: tuple[str, ...] = ()
-    """The names of the members that keep it from being met."""
+    """The names of the members that prevent the policy from being met."""
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What a cluster knows of the one from whose member or backup it was made."""
+    """Information about the original cluster from whose member or backup this cluster was recovered."""
 
     policy: str
-    """That cluster's ack policy, as flags of `quorumlog ack set`; empty if it is unknown."""
+    """The original ack policy, as `quorumlog ack set` flags; empty if unknown."""
     report: str
-    """What became of the policy, and whether acknowledged writes can be missing."""
+    """A report on what happened to the policy and whether acknowledged writes may be missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class AckStatus:
-    """The state of the ack policy, as one member knows it."""
+    """The state of the ack policy, as reported by one member."""
 
     header: Header
     settings: AckSettings
     state: str
     leader: int
-    """The leader whose view of the members this is; 0 if there is none."""
+    """The leader that supplied the member data; 0 if there is none."""
     members: tuple[AckMember, ...]
     commit_index: int
     is_met: bool
-    """Whether the policy is met for everything that is committed. Under load it seldom is: see `health`."""
+    """Whether the policy is met for all committed entries. Rarely true under load: see `health`."""
     acked: int
     counters: Mapping[str, int]
     health: AckHealth | None = None
     """Whether writes can meet the policy now. Every member reports it."""
     recovery: Recovery | None = None
-    """Set from a recovery until an operator sets a policy, or turns it off."""
+    """Set after a recovery, until an operator sets or disables the policy."""
 
     @property
     def tells_applied(self) -> bool:
@@ -123,8 +122,7 @@ _ON_TIMEOUT: Final[dict[str, ack_pb2.AckOnTimeout]] = {"fail": ack_pb2.FAIL, "de
 
 
 def settings_message(settings: AckSettings) -> ack_pb2.AckSettings:
-    """Return the message with the given settings only. Raises RequestRefused for a number that does not fit
-    into its field."""
+    """Return a message with only the given settings. Raises RequestRefused if a number is out of range."""
     try:
         return _settings_message(settings)
     except ValueError as error:

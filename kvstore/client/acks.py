@@ -1,4 +1,4 @@
-"""Semi-sync acknowledgements: what a single write can ask for beyond a majority, and what it gets.
+"""Per-write semi-sync acknowledgements: requesting more than a majority, and parsing the result.
 
 Only quorumlog supports them (docs/raft/semi-sync.md). etcd accepts such a write and ignores the request.
 """
@@ -26,7 +26,7 @@ class AckWish:
     replicas: int = 0
     """The number of members besides the leader that must acknowledge the write."""
     stage: Stage | None = None
-    """Whether they must have persisted it, or also applied it. None uses the ack policy's stage."""
+    """Whether they must persist the write or also apply it. None uses the ack policy's stage."""
     timeout_s: float | None = None
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -39,14 +39,17 @@ class AckWish:
 
 
 class LeaderAck(NamedTuple):
-    """A write that only the leader has acknowledged. `Client.confirm_write` tells whether it was
-    committed."""
+    """A write acknowledged only by the leader. `Client.confirm_write` reports whether it was committed."""
 
     term: int
-    index: int  # type: ignore[assignment] # shadows tuple.index, which nobody calls
+    index: int  # type: ignore[assignment] # shadows tuple.index, which is unused
 
 
-_METS: Final[dict[str, Literal["yes", "no", "unknown"]]] = {"yes": "yes", "no": "no", "unknown": "unknown"}
+_MET_VALUES: Final[dict[str, Literal["yes", "no", "unknown"]]] = {
+    "yes": "yes",
+    "no": "no",
+    "unknown": "unknown",
+}
 
 
 def fate_from(message: ack_pb2.ConfirmWriteResponse) -> Fate:
@@ -59,9 +62,8 @@ def fate_from(message: ack_pb2.ConfirmWriteResponse) -> Fate:
 
 
 def report_from(trailers: Mapping[str, str]) -> AckReport | None:
-    """Return the acknowledgements in the trailers of a write; None if there are none, or they make no
-    sense."""
-    met = _METS.get(trailers.get("quorumlog-ack-met", ""))
+    """Parse the acknowledgements in a write's trailers. Return None if they are missing or malformed."""
+    met = _MET_VALUES.get(trailers.get("quorumlog-ack-met", ""))
     if met is None:
         return None
     try:
@@ -72,7 +74,7 @@ def report_from(trailers: Mapping[str, str]) -> AckReport | None:
 
 
 def leader_ack_from(trailers: Mapping[str, str]) -> LeaderAck | None:
-    """Return the write that only the leader has acknowledged; None if the server reported none."""
+    """Parse the leader-only acknowledgement in a write's trailers. Return None if there is none."""
     try:
         return LeaderAck(int(trailers["quorumlog-ack-term"]), int(trailers["quorumlog-ack-index"]))
     except (KeyError, ValueError):

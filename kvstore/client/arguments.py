@@ -1,4 +1,4 @@
-"""Validates the client's arguments, and converts them for requests. Every error names the argument."""
+"""Argument validation and conversion for the client. Every error names the offending argument."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable
 from typing import ParamSpec, TypeAlias, TypeVar
 
 StrOrBytes: TypeAlias = "str | bytes"
-"""A key or a value. The store keeps bytes; text becomes UTF-8."""
+"""A key or a value. The store holds bytes; text is encoded as UTF-8."""
 
 Fields = ParamSpec("Fields")
 Built = TypeVar("Built")
 
 _ARGUMENTS = {"ID": "member_id", "isLearner": "is_learner", "peerURLs": "peer_urls", "targetID": "target_id"}
-"""Fields of etcd's messages that have another name here."""
+"""Maps field names in etcd's messages to the client's argument names, where they differ."""
 
 
 def to_bytes(name: str, value: StrOrBytes) -> bytes:
@@ -29,7 +29,7 @@ def to_bytes(name: str, value: StrOrBytes) -> bytes:
 
 
 def to_urls(urls: str | Iterable[str]) -> Iterable[str]:
-    """Return a list of URLs, given either several or a single one."""
+    """Normalize one URL or several to an iterable of URLs."""
     return [urls] if isinstance(urls, str) else urls
 
 
@@ -41,7 +41,7 @@ def check_seconds(name: str, value: float) -> None:
 
 
 def build(make: Callable[Fields, Built], *args: Fields.args, **fields: Fields.kwargs) -> Built:
-    """Return `make(**fields)`, a protobuf message. Its own errors do not say which field is wrong."""
+    """Build a protobuf message with `make(**fields)`. Unlike protobuf's errors, ours name the bad field."""
     try:
         return make(*args, **fields)
     except (TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Manages users and roles, and turns authentication on and off. `login` is about logging in."""
+"""User and role management, and enabling or disabling authentication. See `login` for logging in."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.pb import auth_pb2, rpc_pb2
 
 Access = Literal["read", "write", "readwrite"]
 ACCESSES: Final[tuple[Access, ...]] = get_args(Access)
-"""In the order of their numbers in etcd's API."""
+"""Ordered by their enum values in etcd's API."""
 
 
 class Permission(NamedTuple):
@@ -29,11 +29,11 @@ class AuthStatus(NamedTuple):
     header: Header
     is_enabled: bool
     revision: int
-    """Counts the changes of users and roles."""
+    """Incremented by each change to users or roles."""
 
 
 class Names(NamedTuple):
-    """Names of users, or of roles."""
+    """A list of user or role names."""
 
     header: Header
     names: tuple[str, ...]
@@ -47,9 +47,9 @@ class Role(NamedTuple):
 
 
 class Auth:
-    """Manages users and roles, as `Client.auth`. With authentication on, a change needs the role root.
+    """User and role management (`Client.auth`). With authentication on, changes require the root role.
 
-    A change is not retried once it may have been applied: it raises OutcomeUnknown.
+    A change that may have been applied is not retried: it raises OutcomeUnknown.
     """
 
     def __init__(self, calls: Failover, timeout_s: float | None = None) -> None:
@@ -57,7 +57,7 @@ class Auth:
         self._timeout_s = timeout_s
 
     async def enable(self) -> Header:
-        """Turn authentication on. The user root must exist, and have the role root."""
+        """Turn authentication on. The root user must exist and have the root role."""
         return await self._change("AuthEnable")
 
     async def disable(self) -> Header:
@@ -70,7 +70,7 @@ class Auth:
         return AuthStatus(header_from(response.header), response.enabled, response.authRevision)
 
     async def user_add(self, user: str, password: str | None) -> Header:
-        """Add a user. Without a password, only a client certificate with this common name counts as it."""
+        """Add a user. A user without a password authenticates only by a client certificate's common name."""
         options = auth_pb2.UserAddOptions(no_password=password is None)
         return await self._change("UserAdd", name=user, password=password or "", options=options)
 
@@ -105,7 +105,7 @@ class Auth:
         return await self._change("RoleAdd", name=role)
 
     async def role_delete(self, role: str) -> Header:
-        """Delete a role, and revoke it from all users."""
+        """Delete a role and revoke it from all users."""
         return await self._change("RoleDelete", role=role)
 
     async def role_get(self, role: str) -> Role:
@@ -120,7 +120,7 @@ class Auth:
         return Names(header_from(response.header), tuple(response.roles))
 
     async def role_grant_permission(self, role: str, permission: Permission) -> Header:
-        """Grant a permission. It replaces an earlier one for exactly the same keys."""
+        """Grant a permission, replacing any existing permission for exactly the same keys."""
         access, key, range_end = permission
         perm = build(auth_pb2.Permission, permType=access.upper(), key=key, range_end=range_end)
         return await self._change("RoleGrantPermission", name=role, perm=perm)
@@ -138,7 +138,7 @@ class Auth:
 
 
 def _call(name: str, fields: dict[str, Any], *, is_write: bool) -> tuple[Method[Any], Any]:
-    """Return a method and its request. The messages of UserAdd are AuthUserAddRequest and so on."""
+    """Return a method and its request. Message names are derived: UserAdd uses AuthUserAddRequest."""
     stem = f"Auth{name.removeprefix('Auth')}"
     on_failover = OnFailover.WAIT if is_write else OnFailover.HEDGE
     method = Method(f"/etcdserverpb.Auth/{name}", getattr(rpc_pb2, f"{stem}Response"), is_write, on_failover)

@@ -1,13 +1,13 @@
-"""The changes between two revisions, read by a watch that ends, and the keys that they have changed.
+"""Reads the changes between two revisions with a bounded watch, and finds the keys that changed.
 
-A watch never says that it has nothing more to send, and silence proves nothing. So this one ends only on one
-of these proofs:
+A watch never signals that it has nothing more to send, and silence proves nothing. The watch therefore ends
+only on one of these proofs:
 
-    an event of the last revision, or of a later one
+    an event at or after the last revision
     a progress notification for such a revision     from etcd 3.4.31 and 3.5.13 on, and from quorumlog
     a batch of fewer than 1000 revisions            from earlier releases of etcd, whose notifications can
                                                     overtake events. It is complete up to its header
-    reads that find the range's last change         from any server. Slow if that change is long ago
+    reads that find the range's last change         from any server. Slow if that change is old
 """
 
 from __future__ import annotations
@@ -30,34 +30,34 @@ from kvstore.key_ranges import KeyRange
 from kvstore.pb import rpc_pb2
 
 SCAN_TIMEOUT_S: Final = 60.0
-"""The least timeout for reading a range at an old revision. However small the page, the server counts all
-keys of the range, which takes seconds for a million."""
+"""The minimum timeout for reading a range at an old revision. However small the page, the server counts every
+key in the range, which takes seconds for a million keys."""
 
 SCAN_PAGE_KEYS: Final = 10_000
-"""Keys in a page without values. etcd counts the rest of the range again for each page."""
+"""The page size for keys-only scans. etcd recounts the rest of the range for each page."""
 
 _PROGRESS_S: Final = 0.1
-"""The interval between progress requests. etcd drops those that come while a watch catches up."""
+"""The interval between progress requests. etcd drops requests that arrive while a watch catches up."""
 
 _READS_AFTER_S: Final = 0.15
 """How long to wait for a cheaper proof of the end before resorting to reads. etcd sends a batch of history
 every 100 ms."""
 
 _OLD_BATCH_REVISIONS_MAX: Final = 1000
-"""`watchBatchMaxRevs` in the releases of etcd whose progress notifications come too early."""
+"""`watchBatchMaxRevs` in the etcd releases that send progress notifications too early."""
 
 _COUNTED_KEYS_MAX: Final = 1_000_000
-"""How many keys the server is asked to count in one request."""
+"""The maximum number of keys that one request makes the server count."""
 
 NARROWING_S_MAX: Final = 2.0
-"""How long to wait for the watch. Without it the result is the same, but all keys are compared."""
+"""The timeout of the narrowing watch. Without the watch, the result is the same but all keys are compared."""
 
 NARROWING_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The limit for its response, to which etcd adds up to a thousand later revisions."""
+"""The narrowing watch's response size limit. etcd adds up to a thousand later revisions to a response."""
 
 
 class HistoryReader:
-    """Reads what the store held at earlier revisions."""
+    """A reader of the store's contents at earlier revisions."""
 
     def __init__(
         self,
@@ -65,19 +65,18 @@ class HistoryReader:
         connect: Callable[[int], AbstractAsyncContextManager[Failover]],
         timeout_s: float,
     ) -> None:
-        """Read through `client`. `connect` opens connections for a watch, with a limit for the bytes of a
-        response."""
+        """Read through `client`. `connect` opens connections for a watch, given a response size limit."""
         self.client = client
         self._connect = connect
         self.timeout_s = timeout_s
         self._scan_timeout_s = max(timeout_s, SCAN_TIMEOUT_S)
 
     async def newest_revision(self, key: bytes) -> int:
-        """Return the store's current revision. `key`: any key that the user may read."""
+        """Return the store's current revision. `key` can be any key that the user may read."""
         return (await self.client.range(key, count_only=True, timeout_s=self.timeout_s)).header.revision
 
     async def is_kept(self, key: bytes, revision: int) -> bool:
-        """Return whether the store can still be read at `revision`. `key`: any key that the user may read."""
+        """Return whether `revision` is still readable. `key` can be any key that the user may read."""
         try:
             await self.client.range(key, revision=revision, count_only=True, timeout_s=self.timeout_s)
         except RequestRefused as error:
@@ -89,7 +88,7 @@ class HistoryReader:
     async def kvs(
         self, key: bytes, range_end: bytes, revision: int, *, keys_only: bool = False
     ) -> AsyncGenerator[KeyValue, None]:
-        """Yield the keys of a range at `revision` (0: now), in ascending order."""
+        """Yield the keys of a range at `revision` (0 for the newest), in ascending order."""
         async for page in self.client.range_pages(
             key,
             range_end,
@@ -102,7 +101,7 @@ class HistoryReader:
                 yield kv
 
     async def read(self, keys: Sequence[bytes], revision: int) -> dict[bytes, KeyValue]:
-        """Return those of `keys` that exist at `revision` (0: now). They must be in ascending order, and
+        """Return the `keys` that exist at `revision` (0 for the newest). They must be in ascending order and
         should be close together, since all keys between them are read too."""
         if not keys:
             return {}
@@ -112,12 +111,11 @@ class HistoryReader:
     async def changes(
         self, keys: KeyRange, after: int, through: int, *, response_bytes_max: int, fragment: bool = False
     ) -> AsyncGenerator[KeyValue, None]:
-        """Yield the changes of a range above the revision `after` and up to `through`, in order. A delete has
-        version 0. Raises HistoryCompacted, or RequestRefused with COMPACTED_TEXT or for a response that is
-        too large.
+        """Yield a range's changes in the revisions (after, through], in order. A delete has version 0. Raises
+        HistoryCompacted, or RequestRefused with COMPACTED_TEXT or for an oversized response.
 
-        `fragment` lets the server split large responses. It is a last resort: etcd's work for that is
-        quadratic in the events of a fragment, and takes about a minute for 100,000 deletes.
+        `fragment` lets the server split large responses. It is a last resort: in etcd, the cost is quadratic
+        in the number of events per fragment, about a minute for 100,000 deletes.
         """
         wanted = rpc_pb2.WatchCreateRequest(key=keys[0], range_end=keys[1], fragment=fragment)
         async with (
@@ -130,10 +128,10 @@ class HistoryReader:
     async def _watch(
         self, calls: Failover, wanted: rpc_pb2.WatchCreateRequest, after: int, through: int
     ) -> AsyncGenerator[KeyValue, None]:
-        yielded = 0  # of the revision that follows `after`. The next stream sends these again
+        yielded = 0  # events yielded from revision `after + 1`, which the next stream resends
         while after < through:
             wanted.start_revision = after + 1
-            end, received = _End(self, wanted, through), 0
+            end, received = _EndDetector(self, wanted, through), 0
             stream = calls.subscribe(wire.WATCH, end.watch_request, self.timeout_s, end.ask_progress)
             async with aclosing(stream):
                 async for response in stream:
@@ -156,9 +154,9 @@ class HistoryReader:
             await asyncio.sleep(_PROGRESS_S)
 
     async def last_change(self, key: bytes, range_end: bytes, after: int, through: int) -> int:
-        """Return the last revision up to `through` that has changed a range, but at least `after`.
+        """Return the last revision up to `through` that changed a range, but at least `after`.
 
-        If it has put a key, that key still has its revision. Otherwise it has lowered the number of keys.
+        If that revision put a key, the key's mod_revision shows it. Otherwise it reduced the key count.
         """
         count = 0
         async for kv in self.kvs(key, range_end, through, keys_only=True):
@@ -170,13 +168,13 @@ class HistoryReader:
                 *(Range(key, range_end, revision=each, count_only=True) for each in revisions)
             )
             try:
-                found = await self.client.txn(counts, timeout_s=self._scan_timeout_s)
+                result = await self.client.txn(counts, timeout_s=self._scan_timeout_s)
             except RequestRefused as error:
                 if step == 1 or not is_too_large(error):
                     raise
                 step //= 2
                 continue
-            for earlier in found.responses:
+            for earlier in result.responses:
                 assert isinstance(earlier, RangeResult)
                 if earlier.count != count:
                     return through
@@ -184,8 +182,8 @@ class HistoryReader:
         return after
 
 
-class _End:
-    """Decides when one stream has sent all changes up to a revision."""
+class _EndDetector:
+    """Detects when a stream has delivered all changes up to a revision."""
 
     def __init__(self, reader: HistoryReader, wanted: rpc_pb2.WatchCreateRequest, through: int) -> None:
         self._reader = reader
@@ -197,13 +195,13 @@ class _End:
         self._failure: ClientError | None = None
         self._batch_revisions: set[int] = set()
         self._batch_through = 0
-        """The revision in the header of the last batch that was not full."""
+        """The header revision of the last partial batch."""
 
     def watch_request(self) -> rpc_pb2.WatchRequest:
         return rpc_pb2.WatchRequest(create_request=self._wanted)
 
     def is_reached(self, response: rpc_pb2.WatchResponse, delivered: int) -> bool:
-        """Take the next response, with which all changes up to the revision `delivered` have come."""
+        """Return whether `response`, which completes the changes up to `delivered`, ends the stream."""
         self._batch_revisions.update(event.kv.mod_revision for event in response.events)
         if response.events and not response.fragment:
             if len(self._batch_revisions) < _OLD_BATCH_REVISIONS_MAX:
@@ -220,10 +218,10 @@ class _End:
         return False
 
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
-        """Yield progress requests. Even a notification that proves nothing makes the reader check again."""
+        """Yield progress requests. Even an inconclusive notification makes the reader check again."""
         request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
         self._notifies_in_order = None
-        with suppress(ClientError):  # not every user may ask
+        with suppress(ClientError):  # the user may lack permission
             deadline = Deadline(self._reader.timeout_s)
             status = await connection.call(wire.STATUS, rpc_pb2.StatusRequest(), deadline)
             self._notifies_in_order = notifies_in_order(status.version)
@@ -243,13 +241,13 @@ class _End:
 
 
 def span_of(keys: Sequence[bytes]) -> KeyRange:
-    """Return the smallest range that has all `keys`, which are in ascending order."""
+    """Return the smallest range that contains all `keys`, which are in ascending order."""
     return keys[0], keys[-1] + b"\0" if len(keys) > 1 else b""
 
 
 def notifies_in_order(version: str) -> bool | None:
     """Return whether this version of etcd sends a requested progress notification only after all events up to
-    its revision. None if it is not a version of etcd."""
+    its revision. Return None if `version` is not an etcd version."""
     numbers = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
     if numbers is None:
         return None
@@ -260,8 +258,8 @@ def notifies_in_order(version: str) -> bool | None:
 async def narrowed(
     reader: HistoryReader, ranges: Sequence[KeyRange], after: int, through: int
 ) -> Sequence[KeyRange]:
-    """Return parts of `ranges` that include all their keys which have changed between two revisions."""
-    found: list[KeyRange] = []
+    """Narrow `ranges` to subranges that still cover every key changed between two revisions."""
+    subranges: list[KeyRange] = []
     try:
         async with asyncio.timeout(NARROWING_S_MAX):
             for searched in ranges:
@@ -273,10 +271,10 @@ async def narrowed(
                         keys.add(kv.key)
                         if len(keys) > TXN_OPERATIONS_MAX:
                             keys, is_sparse = {min(keys), max(keys)}, False
-                found += [(each, b"") for each in sorted(keys)] if is_sparse else [span_of(sorted(keys))]
-    except (TimeoutError, RequestRefused):  # any refusal that matters will meet the comparison too
+                subranges += [(each, b"") for each in sorted(keys)] if is_sparse else [span_of(sorted(keys))]
+    except (TimeoutError, RequestRefused):  # a rejection that matters will recur in the comparison
         return ranges
-    return found
+    return subranges
 
 
 async def changed_keys(
@@ -286,30 +284,30 @@ async def changed_keys(
     through: int,
     on_compared: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[dict[bytes, int], None]:
-    """Yield the keys of a range whose version at the revision `through` differs from that at `after`, in
-    ascending order, each with its `mod_revision` at `through`: 0 if it is absent. They come in runs that fit
-    into a txn, even with the unchanged keys in between.
+    """Yield, in ascending order, the keys in a range that differ between revisions `after` and `through`.
+    Each key maps to its `mod_revision` at `through`, or 0 if it is absent. Keys are yielded in runs that fit
+    in a txn, even counting the unchanged keys in between.
 
-    A watch cannot be relied on to find them: a server may refuse to send a revision with a million events. So
-    the keys at the two revisions are compared, page by page, in bounded memory. A watch only narrows the
-    search, if its response is quick and small.
+    A watch is not reliable for this: a server may refuse to send a revision with a million events. Instead,
+    the keys at both revisions are compared page by page, in bounded memory. A watch only narrows the search,
+    provided its response is quick and small.
     """
     run: dict[bytes, int] = {}
     spanned = 0
     async with (
-        aclosing(reader.kvs(*keys, after, keys_only=True)) as olds,
-        aclosing(reader.kvs(*keys, through, keys_only=True)) as news,
+        aclosing(reader.kvs(*keys, after, keys_only=True)) as old_kvs,
+        aclosing(reader.kvs(*keys, through, keys_only=True)) as new_kvs,
     ):
-        old, new = await anext(olds, None), await anext(news, None)
+        old, new = await anext(old_kvs, None), await anext(new_kvs, None)
         while old or new:
             if new is None or (old is not None and old.key < new.key):
                 assert old is not None
                 key, mod_revision = old.key, 0
             else:
                 key, mod_revision = new.key, new.mod_revision
-                new = await anext(news, None)
+                new = await anext(new_kvs, None)
             if old is not None and old.key == key:
-                old = await anext(olds, None)
+                old = await anext(old_kvs, None)
             on_compared()
             if not 0 < mod_revision <= after:
                 run[key] = mod_revision

@@ -1,4 +1,4 @@
-"""Parses endpoints: the addresses to which a client connects."""
+"""Parsing of endpoints, the addresses that a client connects to."""
 
 from __future__ import annotations
 
@@ -9,34 +9,34 @@ from quorumlog._text.words import plain
 DEFAULT_PORT_HINT = 2379
 TLS_PREFIX = "https://"
 ENDPOINTS_MAX = 64
-"""More than the voters and learners of any cluster. It catches a file that was given by mistake."""
+"""Exceeds the size of any cluster, including learners. It catches a file passed by mistake."""
 
 
 def check_endpoints(endpoints: Iterable[str], *, prefers_tls: bool = False) -> tuple[str, ...]:
-    """Parse every endpoint, and drop duplicates. Raises ValueError."""
-    found = tuple(dict.fromkeys(parse_endpoint(endpoint, prefers_tls=prefers_tls) for endpoint in endpoints))
-    if not found:
+    """Parse every endpoint and drop duplicates. Raises ValueError."""
+    parsed = tuple(dict.fromkeys(parse_endpoint(endpoint, prefers_tls=prefers_tls) for endpoint in endpoints))
+    if not parsed:
         raise ValueError("no endpoint is given")
-    if len(found) > ENDPOINTS_MAX:
-        raise ValueError(f"{len(found)} endpoints are given; at most {ENDPOINTS_MAX} make sense")
-    return found
+    if len(parsed) > ENDPOINTS_MAX:
+        raise ValueError(f"{len(parsed)} endpoints are given; at most {ENDPOINTS_MAX} make sense")
+    return parsed
 
 
 def parse_endpoint(text: str, *, prefers_tls: bool = False) -> str:
     """Return `text` ("host:port", "[::1]:port" or either after "http://" or "https://") as "host:port", or as
     "https://host:port" for TLS. With `prefers_tls`, an endpoint without a scheme uses TLS.
 
-    Raises ValueError with a sentence that says what is wrong. No DNS lookup is made here.
+    Raises ValueError with a message describing the problem. Performs no DNS lookup.
     """
     stripped = plain(text)
-    scheme, separator, rest = stripped.partition("://")
+    scheme, separator, address = stripped.partition("://")
     scheme = scheme.lower()
     if not separator:
-        scheme, rest = "https" if prefers_tls else "http", stripped
+        scheme, address = "https" if prefers_tls else "http", stripped
     elif scheme not in ("http", "https"):
         raise ValueError(f"endpoint {stripped!r}: unknown scheme {scheme!r}, use http://host:port")
-    rest = rest.removesuffix("/")
-    host, colon, port = rest.rpartition(":")
+    address = address.removesuffix("/")
+    host, colon, port = address.rpartition(":")
     if not colon or not host or (":" in host and not (host[0] == "[" and host[-1] == "]")):
         raise ValueError(f"endpoint {stripped!r} is not host:port, e.g. 127.0.0.1:{DEFAULT_PORT_HINT}")
     if any(not character.isprintable() or character in ' /?#@,"' for character in host):

@@ -1,20 +1,20 @@
-"""The errors of requests, grouped by their consequence.
+"""Request errors, grouped by their consequence.
 
-Each error says whose fault it is (`fault`), whether retrying the request may help (`retryable`), and
+Each error states whose fault it is (`fault`), whether retrying the request may help (`retryable`), and
 whether the write took effect (`applied`). "unknown" is never turned into "no". Retrying a write with an
 unknown outcome may apply it twice; a client library that does so silently breaks linearizability (Jepsen
 found this in jetcd in 2024). This client retries it only in a session, or if it is idempotent.
 
     class              fault     applied   what to do
     RequestRefused     request   no        change the request: a retry will fail again
-      AuthenticationFailed       no        the same: give a user, and the right password
-      PermissionDenied           no        the same: the user needs another role
+      AuthenticationFailed       no        likewise: supply a user and the correct password
+      PermissionDenied           no        likewise: the user needs another role
     Unavailable        cluster   no        retry later, or at another endpoint
     OutcomeUnknown     cluster   unknown   read the current state, then decide
     AppliedWithFault   cluster   yes       do not retry: the write is applied; read the message
-    PolicyUnmet        cluster   yes       the same: it has fewer acknowledgements than it should have
+    PolicyUnmet        cluster   yes       likewise: the write has too few acknowledgements
 
-`str(error)` is the explanation for people. The command line prints it, too.
+`str(error)` is a human-readable explanation, which the command line also prints.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from kvstore.client.results import AckReport
 Applied = Literal["yes", "no", "unknown"]
 
 Fault = Literal["request", "cluster", "nobody"]
-"""Whose fault an error is. "cluster" includes the path to it: the network, proxies, and wrong endpoints."""
+"""The party at fault. "cluster" includes the path to it: the network, proxies, and wrong endpoints."""
 
 APPLIED_TRAILER = "quorumlog-applied"
-"""The trailing metadata in which a quorumlog server says whether a failed write took effect. Its values are
-those of `Applied`. etcd has no equivalent."""
+"""The trailer in which a quorumlog server reports whether a failed write took effect, as an `Applied` value.
+etcd has no equivalent."""
 
 SESSION_EXPIRED_TEXT = "etcdserver: the session has expired"
 FUTURE_REVISION_TEXT = "etcdserver: mvcc: required revision is a future revision"
@@ -48,8 +48,8 @@ TOKEN_REJECTED_CODES = {
     "etcdserver: invalid auth token": "UNAUTHENTICATED",
     "etcdserver: revision of auth store is old": "INVALID_ARGUMENT",
 }
-"""The answers to a request whose token is missing, has expired, or is outdated, with their status codes. A
-new login helps."""
+"""The error messages for a missing, expired or outdated token, with their status codes. Logging in again
+resolves these errors."""
 TOKEN_REJECTED_TEXTS = tuple(TOKEN_REJECTED_CODES)
 
 
@@ -57,35 +57,35 @@ class ClientError(Exception):
     """The base class of all request errors."""
 
     fault: ClassVar[Fault] = "cluster"
-    """Whose fault it is."""
+    """The party at fault."""
     retryable: ClassVar[bool] = False
-    """True if retrying is safe, and may succeed later or at another endpoint."""
+    """True if retrying is safe and may succeed later or at another endpoint."""
     applied: ClassVar[Applied] = "no"
     """Whether the write took effect. Always "no" for a read."""
 
     def __init__(self, message: str, *, code: str, endpoint: str = "", is_write: bool = False) -> None:
         super().__init__(message)
         self.message = message
-        """The server's text, unchanged, or ours if no server answered. Decide by the class and `code`."""
+        """The server's message verbatim, or the client's if none responded. Match on the class and `code`."""
         self.code = code
         """The gRPC status by name, e.g. "INVALID_ARGUMENT"."""
         self.endpoint = endpoint
-        """The endpoint that answered; "" if none was reached."""
+        """The endpoint that responded; "" if none was reached."""
         self.is_write = is_write
         """Whether the request may have changed something."""
         self.is_stored = False
-        """Whether this is the response that a session keeps for the write, and so holds for all attempts."""
+        """Whether this is the session's stored response to the write, which applies to all attempts."""
 
     def __str__(self) -> str:
         return self._explain(_reason(self.message, self.code, self.endpoint))
 
     def _explain(self, reason: str) -> str:
-        """Return what `reason` means for the caller."""
+        """Return `reason` together with its consequence for the caller."""
         return reason
 
 
 class RequestRefused(ClientError):
-    """The server understood the request, and refused it. The request is wrong, or needs a permission."""
+    """The server understood the request but rejected it as invalid or not permitted."""
 
     fault: ClassVar[Fault] = "request"
 
@@ -94,7 +94,7 @@ class RequestRefused(ClientError):
 
 
 class AuthenticationFailed(RequestRefused):
-    """The cluster requires a login, and the client has no user, or the user name or password is wrong."""
+    """The cluster requires a login, and the credentials are missing or wrong."""
 
     def _explain(self, reason: str) -> str:
         if self.message == _NO_USER_TEXT:
@@ -112,12 +112,12 @@ class Unavailable(ClientError):
     retryable = True
 
     def _explain(self, reason: str) -> str:
-        # For a read, the word "applied" would only confuse.
+        # Mentioning "applied" would be confusing for a read.
         return f"unavailable{', nothing was applied' if self.is_write else ''}: {reason}"
 
 
 class OutcomeUnknown(ClientError):
-    """The write was sent, but no response says whether it was applied. It may still be applied later."""
+    """The write was sent, but no response confirms whether it was applied. It may still be applied later."""
 
     applied = "unknown"
 
@@ -129,7 +129,7 @@ class OutcomeUnknown(ClientError):
 
 
 class AppliedWithFault(ClientError):
-    """The write is committed, but the server reports a problem after that."""
+    """The write is committed, but the server reported a subsequent problem."""
 
     applied = "yes"
 
@@ -137,8 +137,8 @@ class AppliedWithFault(ClientError):
     def revision(self) -> int:
         """The store's revision after the put, delete or txn; 0 if the server did not report it. If the write
         changed nothing, this is the revision of an earlier write."""
-        found = re.search(r"\brevision (\d{1,19})\)", self.message)
-        return int(found[1]) if found else 0
+        match = re.search(r"\brevision (\d{1,19})\)", self.message)
+        return int(match[1]) if match else 0
 
     def _explain(self, reason: str) -> str:
         return f"applied, but: {reason}"
@@ -157,7 +157,7 @@ class PolicyUnmet(AppliedWithFault):
 
 
 def _reason(text: str, code: str, endpoint: str) -> str:
-    """Return what went wrong, and where."""
+    """Describe the failure and the endpoint where it occurred."""
     where = f" ({endpoint})" if endpoint else ""
     if code == "DEADLINE_EXCEEDED":
         return f"{text}{where}, perhaps the cluster has no quorum"
@@ -181,14 +181,14 @@ _REFUSALS = frozenset(
         "OUT_OF_RANGE",
     }
 )
-"""Codes that only a server returns, and only for requests that it did not carry out."""
+"""Codes that only a server returns, and only for requests that it did not execute."""
 
 _PROXY_REFUSALS = frozenset({"UNAUTHENTICATED", "PERMISSION_DENIED", "UNIMPLEMENTED"})
-"""Codes that also stand for the statuses 401, 403 and 404 of HTTP. A proxy may answer so in place of a server
-that has carried the request out."""
+"""Codes that also represent HTTP 401, 403 and 404. A proxy may return them even though the server executed
+the request."""
 
 _NOT_GRPC = ("without a status of gRPC", "http2 header with status")
-"""Parts of the messages of ngrpc and grpcio for an answer that no gRPC server has given."""
+"""Substrings of ngrpc's and grpcio's error messages for a response that did not come from a gRPC server."""
 
 _REFUSED_BEFORE_PROPOSAL = frozenset(
     {
@@ -199,13 +199,13 @@ _REFUSED_BEFORE_PROPOSAL = frozenset(
         "etcdserver: unhealthy cluster",
     }
 )
-"""Answers of etcd that come before anything is proposed, although their codes also occur later. "server
-stopped" and "leader changed" are not among them: they also end requests that are already in the log."""
+"""Errors that etcd returns before proposing anything, although their codes also occur later. "server stopped"
+and "leader changed" are excluded: they can also fail requests that are already in the log."""
 
 _MESSAGE_TOO_LARGE = "received message larger than max"
-"""Part of the message of every gRPC server that refuses a request for its size."""
+"""A substring of every gRPC server's error message for an oversized request."""
 RESPONSE_TOO_LARGE = "received answer larger than max"
-"""Part of the message with which this client refuses a response for its size."""
+"""A substring of this client's error message for an oversized response."""
 
 
 def classify(
@@ -220,7 +220,7 @@ def classify(
     """Return the error for a finished call with the status `code`.
 
     `applied_trailer` is the value of APPLIED_TRAILER, if the server sent one. It overrides everything else,
-    since only the server can know. `ack` is the reported acknowledgements.
+    since the server is authoritative. `ack` is the reported acknowledgements.
     """
     if is_write and applied_trailer == "yes" and ack is not None:
         return PolicyUnmet(message, code=code, endpoint=endpoint, ack=ack)
@@ -243,7 +243,7 @@ def classify(
 
 
 def refusal_for(message: str) -> type[RequestRefused]:
-    """Return the most specific class for a request that the server has refused with `message`."""
+    """Return the most specific class for a request that the server rejected with `message`."""
     if message == PERMISSION_DENIED_TEXT:
         return PermissionDenied
     if message == LOGIN_FAILED_TEXT or message in TOKEN_REJECTED_TEXTS:
@@ -252,7 +252,7 @@ def refusal_for(message: str) -> type[RequestRefused]:
 
 
 def is_too_large(error: RequestRefused) -> bool:
-    """Return whether a request or its response was refused for its size, or a txn for its operations."""
+    """Return whether a request or response exceeded a size limit, or a txn had too many operations."""
     text = error.message
     if RESPONSE_TOO_LARGE in text:
         return True
@@ -270,10 +270,10 @@ def _classify_read(code: str, message: str) -> type[ClientError]:
 
 
 def _classify_write(code: str, message: str) -> type[ClientError]:
-    """Classify a write by the codes and messages of etcd alone. Whatever is not certain is unknown.
+    """Classify a write using only etcd's codes and messages. Any uncertain outcome is unknown.
 
     This includes RESOURCE_EXHAUSTED "database space exceeded": etcd also returns it when the quota is
-    exceeded while the put is being applied, and then the put stays.
+    exceeded while the put is being applied, in which case the put takes effect.
     """
     if message in _REFUSED_BEFORE_PROPOSAL:
         return Unavailable
@@ -283,7 +283,7 @@ def _classify_write(code: str, message: str) -> type[ClientError]:
 
 
 def _is_by_server(code: str, message: str) -> bool:
-    """Whether a gRPC server has refused the request, and no proxy."""
+    """Return whether the rejection came from a gRPC server rather than a proxy."""
     if code == "UNIMPLEMENTED":  # every gRPC server has its own message for a missing method
         return not any(part in message for part in _NOT_GRPC)
     return message.startswith("etcdserver: ")

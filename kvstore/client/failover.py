@@ -1,16 +1,16 @@
-"""Chooses the endpoint for each request, and retries failed requests.
+"""Chooses the endpoint for each request and retries failed requests.
 
-A *read* moves on to the next endpoint when one fails, or is silent for `connect_timeout_s`. The client keeps
-waiting for the silent one as well, and takes the first answer (a hedged request). So a slow read is not cut
-short, and a paused member costs two seconds once. A *write* goes to one endpoint at a time. It moves on only
-if it certainly was not applied, or if a retry is safe: it has a session, or is idempotent (sessions.py).
-Anything else is OutcomeUnknown, and the caller decides. If servers answer that they cannot serve now, for
-example during an election, the client retries with exponential backoff until the timeout. If it cannot
-connect to any endpoint, the call fails at once, unless an attempt may have been applied. A member that says
-it is slow is tried last. Calls that wait at a failed member are interrupted (watchdog.py).
-Calls stay at the endpoint that has answered last, until a nearer one takes over (nearest.py).
+A *read* moves on to the next endpoint when one fails or is silent for `connect_timeout_s`. The client keeps
+waiting for the silent endpoint too and takes the first response (a hedged request). A slow read is therefore
+not cut short, and a paused member causes a single two-second delay. A *write* is sent to one endpoint at a
+time. It moves on only if it was definitely not applied or a retry is safe, because it has a session or is
+idempotent (sessions.py). Otherwise OutcomeUnknown is raised. If servers report that they are unavailable, for
+example during an election, the client retries with exponential backoff until the timeout. If no endpoint is
+reachable, the call fails immediately, unless an attempt may have been applied. A member that reports being
+slow is tried last. Calls waiting on a failed member are interrupted (watchdog.py). Calls stick to the
+endpoint that responded last, until a nearer one takes over (nearest.py).
 
-A *subscription* ends only when its caller wants that: see `subscribe`.
+A *subscription* continues until its caller ends it: see `subscribe`.
 """
 
 from __future__ import annotations
@@ -49,22 +49,22 @@ _BACKOFF_S_MAX = 0.5
 seconds."""
 
 _ROUND_S_MIN = 0.5
-"""No round begins with less time than this. A write that is sent just before the end would have no time for
-its answer, and turn the certain "not applied" of the previous round into "unknown"."""
+"""The minimum time left to start a round. A write sent just before the deadline would time out, turning the
+previous round's definite "not applied" into "unknown"."""
 
 _REPEAT_S = 0.25
-"""How often a read asks the other endpoints again while one is silent."""
+"""The interval at which a read retries the other endpoints while one is silent."""
 
 _RECONNECT_S = 0.25
-"""How long a round waits to connect to an endpoint that has failed before, if another one may serve soon. The
-channel goes on dialling, for a later round."""
+"""The connect timeout for a previously failed endpoint, if another endpoint may serve soon. The channel keeps
+dialling for a later round."""
 
 _ATTEMPT_TIMEOUT_S = 1.0
-"""The timeout of each attempt at a write that is retried until it succeeds. Its rounds stay close together
-then, so it is done soon after an outage."""
+"""The per-attempt timeout of a write that is retried until it succeeds. A short timeout keeps the rounds
+close together, so the write completes soon after an outage."""
 
 WRITES_SOON_MAX = 1000
-"""The limit for writes that are retried in the background. They revoke lost leases; beyond the limit, such
+"""The maximum number of writes retried in the background. They revoke lost leases; beyond the limit, such
 leases simply expire."""
 
 Response = TypeVar("Response", bound=Message)
@@ -73,7 +73,7 @@ Item = TypeVar("Item")
 
 class Failover:
     """The connections of a client. `timeout_s` limits each call as a whole, including failover and retries;
-    None means that of the client."""
+    None means the client's default."""
 
     def __init__(
         self,
@@ -87,9 +87,9 @@ class Failover:
         retries_writes: bool = True,
         nearest: bool = False,
     ) -> None:
-        """Store the settings, without connecting. `credentials`: ngrpc.channel_credentials, for endpoints
-        with TLS. Without `retries_writes`, `write` does not retry even an idempotent write after an unknown
-        outcome."""
+        """Store the settings without connecting. `credentials` is an ngrpc.channel_credentials for TLS
+        endpoints. Without `retries_writes`, `write` never retries after an unknown outcome, even if the write
+        is idempotent."""
         check_seconds("timeout_s", timeout_s)
         check_seconds("connect_timeout_s", connect_timeout_s)
         self._endpoints = endpoints
@@ -108,10 +108,10 @@ class Failover:
         self._soon: set[asyncio.Task[None]] = set()
 
     def open(self) -> None:
-        """Use the running event loop. Connects at the first call."""
+        """Bind to the running event loop. Connecting is deferred until the first call."""
         self._loop = asyncio.get_running_loop()
         self._connections = {endpoint: self._new_connection(endpoint) for endpoint in self._endpoints}
-        # Never those of an earlier opening: the process may have forked since.
+        # Never reuse sessions from an earlier `open`: the process may have forked since.
         self._sessions = Sessions()
         self._watchdogs = [
             Watchdog(each, self._connect_timeout_s, self._in_order, self._prefer)
@@ -246,8 +246,7 @@ class Failover:
             )
 
     def write_soon(self, method: Method[Response], request: Message) -> None:
-        """Send an idempotent write in the background. Retry it until a server answers or the client
-        closes."""
+        """Send an idempotent write in the background, retrying until a server responds or `close`."""
         if self.is_open and len(self._soon) < WRITES_SOON_MAX:
             task = asyncio.create_task(self._write_until_done(method, request))
             self._soon.add(task)
@@ -273,8 +272,7 @@ class Failover:
         *,
         silence_s: float | None = None,
     ) -> Response:
-        """Return the first answer. `silence_s`: ask the next endpoint after this time; None means the connect
-        timeout."""
+        """Return the first response. Try the next endpoint after `silence_s` (None: the connect timeout)."""
 
         def ask(connection: Connection, deadline: Deadline) -> Awaitable[Response]:
             return connection.call(method, request, deadline, metadata)
@@ -292,7 +290,7 @@ class Failover:
         timeout_s: float | None,
         silence_s: float | None,
     ) -> Response:
-        """Like `read`, with a function that asks one endpoint."""
+        """Like `read`, but with a function that queries one endpoint."""
         deadline = self.deadline(timeout_s)
         await self._race_once(deadline)
         backoff_s = _BACKOFF_S_MIN
@@ -306,8 +304,8 @@ class Failover:
     async def stream(
         self, method: Method[Response], request: Message, timeout_s: float | None = None
     ) -> AsyncGenerator[Response, None]:
-        """Yield the responses to a read. `timeout_s` applies to the first one, and then to each. After the
-        first one, no other endpoint is tried."""
+        """Yield the responses to a read. `timeout_s` applies to each response. There is no failover after the
+        first response."""
         deadline = self.deadline(timeout_s)
         silence_s = max(deadline.left_s, _ROUND_S_MIN)
         await self._race_once(deadline)
@@ -339,8 +337,8 @@ class Failover:
         more: Callable[[Connection], AsyncIterator[Message]] | None = None,
     ) -> AsyncGenerator[Response | None, None]:
         """Yield the responses of an endless stream, such as a watch, and None whenever the stream breaks.
-        Then resume at another endpoint with what `next_request` returns, for as long as it takes. `timeout_s`
-        applies until the first response. `more` makes further requests for each stream."""
+        Then resume at another endpoint with the result of `next_request`, retrying indefinitely. `timeout_s`
+        applies until the first response. `more` generates further requests for each stream."""
         deadline = self.deadline(timeout_s)
         await self._race_once(deadline)
         has_begun = False
@@ -348,7 +346,7 @@ class Failover:
         while True:
             errors: list[Unavailable] = []
             for connection in self._round(errors):
-                is_heard, moves = False, self._nearest.moves
+                has_responded, moves = False, self._nearest.moves
                 try:
                     await _connect(
                         connection, Deadline(self._connect_timeout_s) if has_begun else deadline, errors
@@ -362,14 +360,14 @@ class Failover:
                     )
                     async with aclosing(stream):
                         async for response in stream:
-                            is_heard = has_begun = True
+                            has_responded = has_begun = True
                             backoff_s = _BACKOFF_S_MIN
                             self._stay_at(connection, moves)
                             yield response
                 except Unavailable as error:
                     errors.append(error)
                     self._avoid(connection.endpoint)
-                if is_heard:
+                if has_responded:
                     yield None
             if has_begun:
                 await asyncio.sleep(backoff_s)
@@ -378,7 +376,7 @@ class Failover:
                 backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
     async def until_closed(self, items: AsyncGenerator[Item, None]) -> AsyncGenerator[Item, None]:
-        """Yield what `items` yields, and end quietly when the client closes."""
+        """Yield from `items`, and stop without an error when the client closes."""
         was_open = self.is_open
         try:
             async with aclosing(items):
@@ -396,11 +394,11 @@ class Failover:
         errors: list[Unavailable],
         hedge_after_s: float | None,
     ) -> Response | None:
-        """Ask the endpoints in turn, and return the first answer.
+        """Query the endpoints in turn and return the first response.
 
-        The next one is asked when one fails, or when all that were asked are silent. While one is silent,
-        those that have failed are asked again: they may be electing its successor. Return None if all failed;
-        `errors` then has the reasons. Raises RequestRefused.
+        The next endpoint is tried when one fails or all pending ones are silent. While an endpoint is silent,
+        the failed endpoints are retried: they may be electing its successor. If all fail, return None and add
+        the reasons to `errors`. Raises RequestRefused.
         """
 
         async def attempt(connection: Connection) -> Response:
@@ -442,31 +440,31 @@ class Failover:
             await asyncio.gather(*running, return_exceptions=True)
 
     def _round(self, errors: Sequence[Unavailable]) -> Iterator[Connection]:
-        """Yield each connection once, always the best of the rest. The caller collects its `errors`."""
+        """Yield each connection once, re-ranking the untried ones each time. The caller fills `errors`."""
         tried: list[Connection] = []
-        while rest := [each for each in self._in_order() if each not in tried]:
-            tried.append(rest[0])
-            yield rest[0]
+        while untried := [each for each in self._in_order() if each not in tried]:
+            tried.append(untried[0])
+            yield untried[0]
         self._look_for_other_members(errors)
 
     def _look_for_other_members(self, errors: Sequence[Unavailable]) -> None:
-        """Have the watchdog redial an endpoint that is the only one to answer but cannot serve: it may also
-        lead to a member that can."""
-        answers = _answers(errors)
-        if len(answers) == 1 and answers[0].endpoint in self._connections:
-            self._connections[answers[0].endpoint].suspect()
+        """Have the watchdog redial an endpoint that is the only one to respond but cannot serve: its address
+        may also lead to a healthy member."""
+        server_errors = _server_errors(errors)
+        if len(server_errors) == 1 and server_errors[0].endpoint in self._connections:
+            self._connections[server_errors[0].endpoint].suspect()
 
     async def _race_once(self, deadline: Deadline) -> None:
         """Prefer the endpoint that connects first, if the client has `nearest` set."""
         if self._is_race_due:
-            # If none connects, the call needs the rest of its time to find out why.
+            # If none connects, the call needs the rest of its time to determine the reason.
             winner = await first_to_connect(self._in_order(), Deadline(deadline.left_s / 2))
             if winner is not None and self._is_race_due:
                 self._prefer(winner)
             self._is_race_due = False
 
     def _stay_at(self, connection: Connection, moves: int) -> None:
-        """Prefer a connection that has answered, unless it is slow or the call predates the latest move."""
+        """Prefer a connection that responded, unless it is slow or the call predates the latest move."""
         if moves == self._nearest.moves and not connection.is_slow:
             self._preferred = connection.endpoint
             self._nearest.record_response(connection)
@@ -476,8 +474,8 @@ class Failover:
         self._preferred = connection.endpoint
 
     def _in_order(self) -> list[Connection]:
-        """Return the connections. The one that answered last comes first, and those that are slow or could
-        not be reached come last. With `nearest`, so do those that are still connecting."""
+        """Return the connections by preference: the last to respond first, slow or unreachable ones last.
+        With `nearest`, those still connecting also come last."""
         self._check_open()
         return sorted(
             self._connections.values(),
@@ -496,27 +494,27 @@ class Failover:
             raise RuntimeError("the client was opened on another event loop: open one on each")
 
     def _avoid(self, endpoint: str) -> None:
-        """Prefer the endpoint after `endpoint`, whose member may be paused and not answer again."""
+        """Prefer the endpoint after `endpoint`, whose member may be paused and may never respond."""
         if endpoint == self._preferred:
             position = self._endpoints.index(endpoint) + 1
             self._preferred = self._endpoints[position % len(self._endpoints)]
 
     def deadline(self, timeout_s: float | None) -> Deadline:
-        """Return the deadline of a call that begins now."""
+        """Return the deadline of a call that starts now."""
         if timeout_s is None:
             timeout_s = self._timeout_s
         check_seconds("timeout_s", timeout_s)
         return Deadline(timeout_s)
 
 
-def _answers(errors: Sequence[Unavailable]) -> list[Unavailable]:
+def _server_errors(errors: Sequence[Unavailable]) -> list[Unavailable]:
     """Return the errors of the endpoints that were reached."""
     return [error for error in errors if not isinstance(error, NoConnection)]
 
 
 def _connect(connection: Connection, deadline: Deadline, errors: Sequence[Unavailable]) -> Awaitable[None]:
-    """Connect within a round that has had these errors so far."""
-    if connection.has_failed and _answers(errors) and deadline.left_s > _RECONNECT_S:
+    """Connect, with a shorter timeout for a failed endpoint if `errors` shows that another responded."""
+    if connection.has_failed and _server_errors(errors) and deadline.left_s > _RECONNECT_S:
         deadline = Deadline(_RECONNECT_S)
     return connection.connect(deadline)
 
@@ -529,24 +527,25 @@ async def _back_off_or_raise(
     is_write: bool = False,
     is_in_doubt: bool = False,
 ) -> float:
-    """Wait before the next round, and return the next backoff. Raise the errors of this round if another
-    one is pointless.
+    """Wait before the next round and return the next backoff. Raise this round's error if a retry is futile.
 
-    A further round helps only if a server answered that it may serve later, if a name server has yet to
-    answer, or if a write `is_in_doubt`.
+    Another round helps only if a server reported that it may serve later, a DNS lookup is pending, or a write
+    `is_in_doubt`.
     """
-    answers = _answers(errors)
+    server_errors = _server_errors(errors)
     is_resolving = any(isinstance(error, NoConnection) and error.is_resolving for error in errors)
-    if not (answers or is_resolving or is_in_doubt) or deadline.left_s < backoff_s + _ROUND_S_MIN:
-        _raise_summary(errors, answers, is_write)
+    if not (server_errors or is_resolving or is_in_doubt) or deadline.left_s < backoff_s + _ROUND_S_MIN:
+        _raise_summary(errors, server_errors, is_write)
     await asyncio.sleep(backoff_s)
     return min(2 * backoff_s, _BACKOFF_S_MAX)
 
 
-def _raise_summary(errors: Sequence[Unavailable], answers: Sequence[Unavailable], is_write: bool) -> NoReturn:
-    """Raise a single error for a failed round: that of a server if one answered."""
-    if answers:
-        raise answers[-1]
+def _raise_summary(
+    errors: Sequence[Unavailable], server_errors: Sequence[Unavailable], is_write: bool
+) -> NoReturn:
+    """Raise a single error for a failed round, preferring a server's error."""
+    if server_errors:
+        raise server_errors[-1]
     if len(errors) == 1:
         message = f"cannot reach {errors[0].endpoint}: {errors[0].message}"
     else:

@@ -1,4 +1,4 @@
-"""The history of a key or a range: its versions and deletes, as far as they are not compacted."""
+"""The uncompacted history of a key or range: its versions and deletions."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ from kvstore.client.watch import HistoryCompacted
 from kvstore.key_ranges import RESERVED_PREFIX, KeyRange
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The limit for a response of the watch: room for two million deletes. Beyond it, fragments are requested."""
+"""The watch's response size limit, enough for two million deletes. Beyond it, fragments are requested."""
 
 _MOVED_KEYS_MAX: Final = 100_000
-"""`moved_keys` collects its result in memory."""
+"""The size limit for the result of `moved_keys`, which is held in memory."""
 
 _CAUGHT_UP_TEXT: Final = "all earlier events were sent"
-"""The end of the reason for cancelling a watch, if the watch lacks only one revision that is too large."""
+"""The suffix of a watch's cancel reason when only one oversized revision is missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryEvent:
-    """A version of a key, its deletion, or a notice that a part of the history is missing."""
+    """A version of a key, its deletion, or a notice that part of the history is missing."""
 
     kind: Literal["PUT", "DELETE", "COMPACTED"]
-    """COMPACTED: the changes up to and including `revision` are no longer known one by one. The versions that
-    were current at that revision follow, in the order of their keys."""
+    """COMPACTED means that individual changes up to and including `revision` are no longer available. It is
+    followed by the versions that were current at that revision, in key order."""
     kv: KeyValue
     """For DELETE, only `key` and `mod_revision` are set. For COMPACTED, only `mod_revision` is."""
     reason: str = ""
-    """For COMPACTED: the server's reason, if it is not a compaction. The listing then ends with
+    """For COMPACTED: the server's reason, if other than compaction. The listing then ends with
     RequestRefused, since it is incomplete."""
 
     @property
     def revision(self) -> int:
-        """The revision of the change, which `Client.undo` takes."""
+        """The revision of the change, as accepted by `Client.undo`."""
         return self.kv.mod_revision
 
 
@@ -62,7 +62,7 @@ async def history(
 
 async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, through: int) -> set[bytes] | None:
     """Return the keys of a range that were deleted between two revisions by a txn that also put a key there.
-    The end of a lease never does that. Return None if there are too many changes to tell."""
+    Lease expiry or revocation never does that. Return None if there are too many changes."""
     moved: set[bytes] = set()
     deleted: list[bytes] = []
     revision, has_put = 0, False
@@ -119,7 +119,7 @@ async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncG
                 listed, resume_at, reason = missed, missed, ""
             elif retried_at != listed:  # the server may have cancelled it along with a watch that was ahead
                 retried_at = listed
-            else:  # cancelled twice at the same place: report a gap rather than retry for ever
+            else:  # cancelled twice at the same place: report a gap rather than retry forever
                 resume_at, reason = missed - 1, gap.reason
         except RequestRefused as error:
             if error.message == COMPACTED_TEXT:
@@ -133,7 +133,7 @@ async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncG
 async def _read_revision(
     reader: HistoryReader, keys: KeyRange, revision: int
 ) -> AsyncGenerator[HistoryEvent, None]:
-    """Yield the changes of one revision without a watch, in the order of their keys."""
+    """Yield the changes of one revision without a watch, in key order."""
     async with aclosing(changed_keys(reader, keys, revision - 1, revision)) as runs:
         async for run in runs:
             puts = await reader.read([key for key in run if run[key]], revision)

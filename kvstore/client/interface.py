@@ -12,7 +12,7 @@ from kvstore.client.watch import WatchEvent
 
 
 class BasicClient(Protocol):
-    """The subset of `Client` that its parts use. `Client` documents the methods."""
+    """The subset of `Client` that its components use. `Client` documents the methods."""
 
     async def put(self, key: bytes, value: bytes, *, lease: int = ...) -> PutResult: ...
 

@@ -1,7 +1,7 @@
 """A lease that renews itself: `async with client.lease(10) as lease`.
 
 The client counts the TTL from the moment it sent the last successful renewal; the servers start counting
-later. So the client considers the lease lost before anybody else can take over, even if it cannot reach a
+later. The client thus considers the lease lost before another client can take over, even if it cannot reach a
 server, its process was paused, or its machine was suspended.
 """
 
@@ -29,20 +29,20 @@ from quorumlog.cancellation import despite_cancellation
 logger = logging.getLogger(__name__)
 
 RENEWALS_PER_TTL: Final = 3
-"""Renewals per TTL, as in etcd's clients."""
+"""The same renewal rate as in etcd's clients."""
 
 SILENCES_PER_TTL: Final = 10
 """If a renewal gets no response within the TTL divided by this, another member is tried, so that a paused
-member does not cost the lease."""
+member does not cause the lease to expire."""
 
 RETRY_BACKOFF_S: Final = 0.2
 """The backoff after a failed renewal."""
 
 _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""A clock that keeps running while the machine is suspended. The clocks of event loops do not."""
+"""A clock that keeps running while the machine is suspended. Event loop clocks do not."""
 
 SLEEP_S_MIN: Final = 0.01
-"""A smaller difference between the clocks is only the time between reading them, not a suspend."""
+"""The threshold for detecting a suspend. A smaller clock difference is just the delay between readings."""
 
 REVOKE_S_MAX: Final = 4.0
 """How long leaving the block waits for the lease to be revoked: longer than a failover. After that the
@@ -53,14 +53,14 @@ def slept_s() -> float:
     """Return how long the machine has been suspended since it booted."""
     while True:
         now_s = time.monotonic()
-        found_s = time.clock_gettime(_BOOT_CLOCK) - now_s
+        offset_s = time.clock_gettime(_BOOT_CLOCK) - now_s
         if time.monotonic() - now_s < SLEEP_S_MIN / 2:  # otherwise the process was paused in between
-            return found_s
+            return offset_s
 
 
 class LeaseLost(RequestRefused):
-    """The lease has expired or was revoked, may expire at any moment, or its lock's key was deleted. Work
-    that depends on it must stop."""
+    """The lease expired, was revoked or may expire at any moment, or its lock's key was deleted. Work that
+    depends on it must stop."""
 
     fault: ClassVar[Fault] = "cluster"
 
@@ -78,7 +78,7 @@ class Lease:
     """A lease that is granted on entering the `async with` block, renewed in the background, and revoked on
     leaving.
 
-    If the lease is lost, the block is cancelled, and `async with` raises LeaseLost.
+    If the lease is lost, the block is cancelled and `async with` raises LeaseLost.
     """
 
     def __init__(self, calls: Failover, ttl_s: int) -> None:
@@ -87,24 +87,24 @@ class Lease:
         self.ttl_s = ttl_s
         """The lease's TTL. The server may grant a longer one than was requested."""
         self.id = 0
-        """For `put(..., lease=lease.id)`."""
+        """The lease id, for `put(..., lease=lease.id)`."""
         self.is_revoked_if_lost = False
-        """After an outage, the servers keep a lost lease for a while. By default its keys stay until then,
-        and can be put again under another lease before they disappear. If True, the client revokes the lease
-        as soon as a server responds, so that nobody waits for its keys. If the client has died, the next
-        leader may do that (`kvstore.lock_leases`)."""
+        """Whether to revoke a lost lease as soon as a server responds, so that no client waits for its keys.
+        If the client has died, the next leader may revoke it (`kvstore.lock_leases`). By default, the servers
+        keep a lost lease for a while after an outage, and its keys can be put again under another lease
+        before they disappear."""
         self.is_abandoned = False
-        """If True, the client never revokes the lease, since somebody may still rely on it."""
+        """If True, the client never revokes the lease, since other work may still rely on it."""
         self.verify: Callable[[], Awaitable[object]] | None = None
-        """Called when a recovered cluster first renews the lease, since that may lack writes on which the
-        holder relies. If the result is false, the lease counts as lost."""
+        """A check run when a recovered cluster first renews the lease, since the cluster may have lost writes
+        that the holder relies on. If it returns false, the lease counts as lost."""
         self.verifies_each_renewal = False
-        """If True, `verify` is also called after each renewal. A call that fails or hangs decides nothing."""
+        """If True, `verify` is also called after each renewal. A call that fails or hangs is ignored."""
         self._verifying: asyncio.Task[None] | None = None
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease certainly still exists. This is accurate immediately after a process pause or a
+        """Whether the lease definitely still exists. This is accurate immediately after a process pause or a
         suspend, and can be read from any thread."""
         return self._left_s() > 0
 
@@ -117,7 +117,7 @@ class Lease:
     async def __aenter__(self) -> Lease:
         self._now_s = asyncio.get_running_loop().time
         sent_s = await self._grant()
-        if self._now_s() - sent_s > self.ttl_s / 2:  # a failover has used up most of the TTL
+        if self._now_s() - sent_s > self.ttl_s / 2:  # a failover used up most of the TTL
             sent_s, self._slept_s = self._now_s(), slept_s()
             renewal = await self._calls.read(wire.LEASE_KEEP_ALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id))
             if not renewal.TTL:
@@ -128,7 +128,7 @@ class Lease:
         return self
 
     async def _grant(self) -> float:
-        """Get a new lease, and return the time from which its TTL counts."""
+        """Grant a new lease and return the time from which its TTL counts."""
         sent_s, self._slept_s = self._now_s(), slept_s()
         lease_id = new_lease(LOCK_LEASES if self.is_revoked_if_lost else KEPT_ALIVE_LEASES)
         request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
@@ -162,7 +162,7 @@ class Lease:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
         calls, silence_s = self._calls, self.ttl_s / SILENCES_PER_TTL
         if calls.has_password:
-            # The first renewal goes out at once: only a stream that has renewed outlasts a new password.
+            # Renew immediately: only a stream that has already renewed survives a password change.
             async with aclosing(RenewalStreams(request)) as streams:
                 await self._keep_alive(partial(calls.first_answer, streams.renew, self.ttl_s, silence_s), 0)
         else:
@@ -186,7 +186,7 @@ class Lease:
                 delay_s = RETRY_BACKOFF_S
                 continue
             if not response.TTL or not self._left_s():
-                break  # a late response does not count: somebody else may have the lock by now
+                break  # a late response does not count: another client may hold the lock by now
             self._expiry.reschedule(sent_s + response.TTL)
             self._slept_s = sent_slept_s
             delay_s = self._until_renewal_s()
@@ -212,7 +212,7 @@ class Lease:
         return max(0.0, self._left_s() - self.ttl_s * (1 - 1 / RENEWALS_PER_TTL))
 
     async def _revoke(self) -> None:
-        """Revoke the lease, which nobody needs any more."""
+        """Revoke the lease unless it is abandoned."""
         if self.is_abandoned:
             return
         request = rpc_pb2.LeaseRevokeRequest(ID=self.id)
@@ -232,7 +232,7 @@ class Lease:
 class RenewalStreams:
     """The open streams on which a client with a password renews one lease: at most one to each endpoint.
 
-    After a change of the password, the client can open no new stream. But the server lets an open one go on
+    After a password change, the client cannot open new streams. The server lets an existing stream keep
     renewing its lease, so that a lock lasts until its holder is done.
     """
 
@@ -244,7 +244,7 @@ class RenewalStreams:
         """Renew the lease at one endpoint. Raises ClientError. Cancelling this leaves the stream open."""
         if is_new := connection not in self._streams:
             self._streams[connection] = _Stream(connection, self._request, deadline.left_s)
-        connection.suspect()  # the watchdog cannot tell that an open stream waits for a response
+        connection.suspect()  # the watchdog cannot detect that an open stream is awaiting a response
         try:
             async with asyncio.timeout(deadline.left_s):
                 response = await self._streams[connection].renew()
@@ -268,7 +268,7 @@ class RenewalStreams:
 
 class _Stream:
     """A stream of renewals to one endpoint. At most one is in flight, so that a late response is never
-    mistaken for that of a later one."""
+    mistaken for the response to a later renewal."""
 
     def __init__(self, connection: Connection, request: LeaseKeepAliveRequest, first_s: float) -> None:
         self._request = request

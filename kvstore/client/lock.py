@@ -1,20 +1,20 @@
 """Distributed locks with fencing tokens, and leader elections. They use etcd's protocol, so they interoperate
-with `etcdctl lock` and `etcdctl elect`. An election is a lock whose key names its holder.
+with `etcdctl lock` and `etcdctl elect`. An election is a lock whose key identifies its holder.
 
 Each client that wants the lock puts a key under the lock's name, with a lease. The key with the lowest create
 revision holds the lock, and every other client waits until the key before its own is gone.
 
-A client reads the queue within a write: first the one that puts its key, and after each wait one that changes
-nothing. Unlike a read, a write waits until the current ack policy is met for the deletion of the earlier
-keys. Otherwise a failover to another site could bring back the previous holder.
+A client reads the queue inside a write: first the write that puts its key, then a no-op write after each
+wait. Unlike a read, a write waits until the deletion of the earlier keys meets the current ack policy.
+Otherwise a failover to another site could bring back the previous holder.
 
-A client that does not wait puts its key only if the queue is empty. Otherwise the key of one that is about to
-give up could turn away the next, although the lock is free by then.
+A non-waiting client puts its key only if the queue is empty. Otherwise the key of a client that is about to
+give up could make the next client fail, even though the lock is free by then.
 
 A lock alone protects nothing. Its holder may be paused for a minute right before it writes: meanwhile its
-lease expires, somebody else takes the lock, and then both write. Therefore each holder has a *fencing token*,
-which is larger than those of all earlier holders. Send it with every write, and have the receiver reject a
-token that is smaller than one it has already seen.
+lease expires, another client takes the lock, and both write. Each holder therefore has a *fencing token*,
+which is larger than every earlier holder's token. Send it with every write, and have the receiver reject any
+token smaller than the largest it has seen.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ _LEASE_FILE_BYTES_MAX: Final = 32
 
 
 class LeaseFile:
-    """A file that records the lease id of a process, so that its successor need not wait for that lease to
-    expire. It stays open for as long as the process may rely on the lease.
+    """A file that records a process's lease id, so that its successor need not wait for the lease to expire.
+    The file stays open as long as the process may rely on the lease.
 
-    After a crash, the servers keep the lease until it expires: they cannot tell a dead process from one that
-    is partitioned and still working. The kernel of its machine can. It releases the lock on this file when
-    the process ends, and not before. So whoever gets the lock may revoke the lease.
+    After a crash, the servers keep the lease until it expires, since they cannot distinguish a dead process
+    from a partitioned one. The local kernel can: it releases the file lock only when the process exits. Any
+    process that acquires the file lock may therefore revoke the lease.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
@@ -54,7 +54,7 @@ class LeaseFile:
         self._descriptor = -1
 
     def __enter__(self) -> LeaseFile:
-        """Open and lock the file. Raises OSError, and RequestRefused if another process uses it."""
+        """Open and lock the file. Raises OSError, or RequestRefused if another process is using it."""
         self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -80,8 +80,7 @@ class LeaseFile:
         os.pwrite(self._descriptor, b"%x" % lease_id, 0)
 
     def forget(self) -> None:
-        """Clear the file, so that the next process waits for the lease to expire: somebody may still rely on
-        it."""
+        """Clear the file, so that the next process waits for a lease that may still be in use to expire."""
         os.ftruncate(self._descriptor, 0)
 
     def __exit__(
@@ -94,8 +93,8 @@ class LeaseFile:
 
 
 class LockTimeout(Unavailable):
-    """Others had the lock for the whole timeout, which may be 0. This client neither holds it nor waits for
-    it any more."""
+    """Other clients held the lock for the whole timeout, which may be 0. This client does not hold the lock
+    and is no longer queued for it."""
 
     fault: ClassVar[Fault] = "nobody"
 
@@ -108,9 +107,9 @@ class LockTimeout(Unavailable):
 
 
 class Lock:
-    """A distributed lock that is acquired on entering the `async with` block, and released on leaving it.
+    """A distributed lock that is acquired on entering the `async with` block and released on leaving it.
 
-    If the lock's lease is lost, or a renewal finds that its key was deleted, the block is cancelled, and
+    If the lock's lease is lost, or a renewal finds that its key was deleted, the block is cancelled and
     `async with` raises LeaseLost.
     """
 
@@ -139,12 +138,12 @@ class Lock:
         """The key that exists while the lock is held. A transaction can compare its create revision with
         `token`."""
         self.token = 0
-        """The fencing token: larger than that of every earlier holder."""
+        """The fencing token: larger than every earlier holder's token."""
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is still held. This is accurate immediately after a process pause, and can be read
-        from any thread. If somebody deletes the key or revokes the lease, the next renewal notices that."""
+        """Whether the lock is still held. This is accurate immediately after a process pause and can be read
+        from any thread. A deleted key or revoked lease is detected at the next renewal."""
         return self._is_taken and self._lease.is_held
 
     @property
@@ -153,7 +152,7 @@ class Lock:
         return self._lease.id
 
     def abandon(self) -> None:
-        """Do not release the lock, but let its lease expire: the work that it protects is still running."""
+        """Let the lease expire instead of releasing the lock, because the protected work is still running."""
         self._lease.is_abandoned = True
         if self._lease_file is not None:
             self._lease_file.forget()
@@ -195,22 +194,22 @@ class Lock:
             if self._lease_file is not None:
                 self._lease_file.write(lease.id)
             self.key = self._prefix + b"%x" % lease.id
-            found = await (self._take_if_free() if self._timeout_s == 0 else self._enqueue())
-            while previous := self._previous(found):
+            queue = await (self._take_if_free() if self._timeout_s == 0 else self._enqueue())
+            while previous := self._previous(queue):
                 self._has_seen_others = True
-                await self._wait_for_deletion(previous, found.header.revision)
-                found = await self._read_in_write()
+                await self._wait_for_deletion(previous, queue.header.revision)
+                queue = await self._read_in_write()
             lease.verify = self._is_first
-            # An ack policy can delay a response for long after its read, and the key may be gone by then.
-            if found.ack is not None and not await self._is_first():
+            # An ack policy can delay the response long after the read, and the key may be gone by then.
+            if queue.ack is not None and not await self._is_first():
                 raise LeaseLost(lease.id)
             self._held = stack.pop_all()
 
     async def _revoke_previous(self, file: LeaseFile) -> None:
         """Revoke the lease of the dead process that used this file before."""
-        if former := file.read():
+        if old_lease_id := file.read():
             with suppress(RequestRefused):  # it no longer exists
-                await self._client.lease_revoke(former)
+                await self._client.lease_revoke(old_lease_id)
 
     async def __aexit__(
         self,
@@ -225,7 +224,7 @@ class Lock:
             self._is_used = False
 
     def _last_two(self, max_create_revision: int = 0) -> Range:
-        """Return the operation that reads the last two keys of the queue, the newer one first."""
+        """Return the operation that reads the last two keys of the queue, newest first."""
         return Range(
             *prefix_range(self._prefix),
             max_create_revision=max_create_revision,
@@ -239,14 +238,14 @@ class Lock:
         return Txn().when(Compare("VERSION", self.key, "=", 0)).then(write, read).otherwise(read)
 
     async def _enqueue(self) -> TxnResult:
-        """Put our key, and read it and the one before it."""
+        """Put our key, then read it and its predecessor."""
         put = Put(self.key, self._value, lease=self._lease.id)
         written = await self._client.txn(self._if_missing(put, self._last_two()))
         self.token = written.header.revision
         return written
 
     async def _take_if_free(self) -> TxnResult:
-        """Put our key if there is no other, and read it. Otherwise raise LockTimeout."""
+        """Put and read our key if the queue is empty. Otherwise raise LockTimeout."""
         low, end = prefix_range(self._prefix)
         put = Put(self.key, self._value, lease=self._lease.id)
         is_free = Compare("VERSION", low, "=", 0, range_end=end)
@@ -258,7 +257,7 @@ class Lock:
         return written
 
     async def _read_in_write(self) -> TxnResult:
-        """Read our key and the one before it, in a write that changes nothing. Retry until that succeeds."""
+        """Read our key and its predecessor in a no-op write, retrying until it succeeds."""
         no_change = self._if_missing(Delete(self.key), self._last_two(self.token))
         while True:
             try:
@@ -266,22 +265,22 @@ class Lock:
             except (PolicyUnmet, OutcomeUnknown, Unavailable):
                 await asyncio.sleep(RETRY_BACKOFF_S)
 
-    def _previous(self, found: TxnResult) -> KeyValue | None:
-        """Return the key before ours that a txn has read, if any. Raises LeaseLost if ours was missing."""
-        match found.responses[-1]:
-            case RangeResult(kvs=[own, *others]) if own.key == self.key:
+    def _previous(self, queue: TxnResult) -> KeyValue | None:
+        """Return our key's predecessor in the txn result, if any. Raises LeaseLost if our key is missing."""
+        match queue.responses[-1]:
+            case RangeResult(kvs=[ours, *others]) if ours.key == self.key:
                 return others[0] if others else None
         raise LeaseLost(self._lease.id)
 
     async def _is_first(self) -> bool:
-        found = await self._client.range(*prefix_range(self._prefix), max_create_revision=self.token, limit=2)
-        return [kv.key for kv in found] == [self.key]
+        page = await self._client.range(*prefix_range(self._prefix), max_create_revision=self.token, limit=2)
+        return [kv.key for kv in page] == [self.key]
 
     async def _wait_for_deletion(self, previous: KeyValue, revision: int) -> None:
-        """Wait until the key before ours, which existed at `revision`, may be gone."""
+        """Wait until our predecessor, which existed at `revision`, may be gone."""
         awaited: tuple[bytes, ...] = (previous.key,)
         if not previous.lease:
-            # The lock's holder may have put this key. It may delete it, or leave it behind on release.
+            # The holder may have put this key itself, and may either delete it or leave it behind on release.
             await self._check_oldest()
             awaited = prefix_range(self._prefix)
         with suppress(HistoryCompacted):
@@ -292,10 +291,10 @@ class Lock:
 
     async def _check_oldest(self) -> None:
         """Raise RequestRefused if the oldest key has no lease, and so would hold the lock forever."""
-        found = await self._client.range(
+        page = await self._client.range(
             *prefix_range(self._prefix), sort_target="CREATE", sort_order="ASCEND", limit=1
         )
-        for oldest in found:
+        for oldest in page:
             if not oldest.lease:
                 raise RequestRefused(
                     f"the lock {_text(self._prefix[:-1])} would wait forever for the key "
@@ -309,7 +308,7 @@ def _text(name: bytes) -> str:
 
 
 def leader_among(prefix: bytes, kvs: Iterable[KeyValue]) -> KeyValue | None:
-    """Return the oldest of an election's keys, if it is a candidate's. Behind any other key, all wait."""
+    """Return an election's oldest key if it belongs to a candidate. Any other key blocks all candidates."""
     oldest = min(kvs, key=lambda kv: kv.create_revision, default=None)
     return oldest if oldest and oldest.lease and oldest.key == prefix + b"%x" % oldest.lease else None
 
@@ -317,8 +316,8 @@ def leader_among(prefix: bytes, kvs: Iterable[KeyValue]) -> KeyValue | None:
 async def follow_leader(client: BasicClient, name: StrOrBytes) -> AsyncGenerator[KeyValue, None]:
     """See `Client.watch_leader`."""
     last, prefix = None, to_bytes("name", name) + b"/"
-    async with aclosing(states(client, prefix)) as found:
-        async for candidates in found:
+    async with aclosing(states(client, prefix)) as updates:
+        async for candidates in updates:
             leader = leader_among(prefix, candidates.kvs.values())
             if leader is not None and leader != last:
                 last = leader

@@ -1,15 +1,15 @@
-"""Logs in with a user name and a password, and sends the token with every request.
+"""Password login, and attaching the resulting token to every request.
 
-The client logs in at its first request, at the member that gets that request. Concurrent requests wait for
-the same login. All members accept the token, so it is kept when the client fails over.
+The client logs in on its first request, at the member that receives it. Concurrent requests share one login.
+All members accept the token, so it survives a failover.
 
-A server rejects a token that has expired, or that is older than a change to users or roles. It does so before
-it carries the request out. So the client logs in again and repeats the request once, even if it is a write.
+A server rejects a token that is expired or predates a change to users or roles. This happens before the
+request is executed, so the client logs in again and retries the request once, even if it is a write.
 While authentication is off, requests carry no token; the first rejection shows that it was turned on.
 
-A token of etcd names a log index, and etcd holds a request until it has applied that index. After a restore
-from a snapshot, that may be never. So a timeout also starts a login, in the background. The old token stays
-in use until that succeeds, which it cannot while etcd has no majority.
+An etcd token contains a log index, and etcd holds a request until it has applied that index. After a restore
+from a snapshot, that may never happen, so a timeout also triggers a background login. The old token stays in
+use until the login succeeds, which requires etcd to have a majority.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ from kvstore.pb import rpc_pb2
 _AUTH_OFF_TEXT: Final = "etcdserver: authentication is not enabled"
 
 _LOGIN_TIMEOUT_S_MIN: Final = 5.0
-"""Checking a password is slow by design. A login outlasts an impatient request, for the benefit of the
-next."""
+"""Checking a password is slow by design. A login continues after its request times out, so that the next
+request can use the token."""
 _REFRESH_INTERVAL_S: Final = 5.0
-"""Timeouts start at most one login in this time, since the server may be overloaded."""
+"""Timeouts start at most one login per interval, since the server may be overloaded."""
 
 
 class Login:
-    """A user's credentials and current token, which the connections of one client share."""
+    """A user's credentials and current token, shared by all of a client's connections."""
 
     def __init__(self, user: str, password: str) -> None:
         for name, value in (("user", user), ("password", password)):
@@ -66,13 +66,13 @@ class Login:
         """The metadata that carries the token. Empty if authentication is off; None if a login is due."""
 
     def discard(self, token: Metadata) -> None:
-        """Forget a token that was rejected, unless another request has replaced it already."""
+        """Forget a rejected token, unless another request already replaced it."""
         if self.token == token:
             self.token = None
 
 
 class AuthenticatedConnection(Connection):
-    """A connection that logs in when necessary, and adds the token to each request."""
+    """A connection that logs in when necessary and adds the token to each request."""
 
     def __init__(
         self,
@@ -86,13 +86,12 @@ class AuthenticatedConnection(Connection):
         self._login = login
         self.probe_token = lambda: login.token or ()
         self._logins: dict[Metadata, asyncio.Task[Metadata | ClientError]] = {}
-        """The latest login that requires a leader, and the latest that does not, by their metadata."""
+        """The latest login with and without the leader requirement, keyed by its metadata."""
         self._next_refresh = Deadline(0)
 
     @property
     def can_send_early(self) -> bool:
-        """Always False: the login comes first, and no password is sent before the port has answered in
-        HTTP/2."""
+        """False until logged in: no password is sent before the port has responded in HTTP/2."""
         return self._login.token is not None and super().can_send_early
 
     async def _ask(
@@ -149,10 +148,10 @@ class AuthenticatedConnection(Connection):
         metadata: Metadata,
         accepted: asyncio.Event,
     ) -> AsyncGenerator[Response, None]:
-        """Yield the responses of the stream that `begin` opens with a token. Set `accepted` at the first.
+        """Yield responses from the stream that `begin` opens with a token, setting `accepted` on the first.
 
-        If the token is rejected before that, open the stream once more with a new one. If it is rejected
-        later, raise Unavailable: only the caller knows where to resume.
+        If the token is rejected before the first response, reopen the stream once with a new token. If it is
+        rejected later, raise Unavailable: only the caller knows where to resume.
         """
         for is_retry in (False, True):
             token = await self._token(Deadline(login_s), metadata)
@@ -174,18 +173,18 @@ class AuthenticatedConnection(Connection):
                 raise Unavailable(reason, code="UNAUTHENTICATED", endpoint=self.endpoint)
 
     async def _token(self, deadline: Deadline, metadata: Metadata, is_write: bool = False) -> Metadata:
-        """Return the token, after a login if one is due. Raises RequestRefused or Unavailable, since the
+        """Return the token, logging in first if necessary. Raises RequestRefused or Unavailable, since the
         request itself has not been sent."""
         if self._login.token is not None:
             return self._login.token
         login = self._start_login(deadline, metadata)
         await asyncio.wait([login], timeout=deadline.left_s)
-        found = login.result() if login.done() else self._no_answer(deadline)
-        if not isinstance(found, ClientError):
-            return found
-        if found.code == "DEADLINE_EXCEEDED":
+        outcome = login.result() if login.done() else self._no_answer(deadline)
+        if not isinstance(outcome, ClientError):
+            return outcome
+        if outcome.code == "DEADLINE_EXCEEDED":
             self.has_failed = True  # the member may be paused: try the others first
-        raise type(found)(found.message, code=found.code, endpoint=self.endpoint, is_write=is_write)
+        raise type(outcome)(outcome.message, code=outcome.code, endpoint=self.endpoint, is_write=is_write)
 
     def _start_login(self, deadline: Deadline, metadata: Metadata) -> asyncio.Task[Metadata | ClientError]:
         """Start or join the login for a request. It requires a leader only if the request does."""
@@ -196,7 +195,7 @@ class AuthenticatedConnection(Connection):
         return self._logins[required]
 
     async def _log_in(self, timeout_s: float, metadata: Metadata) -> Metadata | ClientError:
-        """Return the token or the error, for all requests that wait."""
+        """Log in and return the token or the error, which all waiting requests share."""
         request = rpc_pb2.AuthenticateRequest(name=self._login.user, password=self._login.password)
         token: Metadata = ()
         try:
@@ -218,9 +217,9 @@ class AuthenticatedConnection(Connection):
 
 
 def _token_rejection(response: Message) -> str | None:
-    """Return the reason for which a watch was cancelled, if a new token may help; otherwise None.
+    """Return a watch's cancel reason if a new token may help, otherwise None.
 
-    etcd 3.5.1 answers "permission denied" to a watch with an expired token, too.
+    etcd 3.5.1 also reports "permission denied" for a watch with an expired token.
     """
     reason = response.cancel_reason if isinstance(response, rpc_pb2.WatchResponse) else ""
     return reason if reason.endswith((*TOKEN_REJECTED_TEXTS, PERMISSION_DENIED_TEXT)) else None

@@ -1,4 +1,4 @@
-"""The thread with an event loop on which a `SyncClient` runs its `Client`."""
+"""The event loop thread on which a `SyncClient` runs its `Client`."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ class Closed(RuntimeError):
 
 
 def _new_loop(*, is_greenlet: bool) -> asyncio.AbstractEventLoop:
-    """Return an event loop for this thread: uvloop's, which saves a third of a call's CPU time, if that is
-    installed and safe.
+    """Create this thread's event loop. Use uvloop if installed and safe: it saves a third of a call's CPU.
 
-    Under gevent, a thread is a greenlet, and uvloop would block all others. If a standard stream is closed,
-    the loop would get its descriptor, and libuv aborts the process rather than close that.
+    Under gevent, a thread is a greenlet, and uvloop would block all other greenlets. If a standard stream is
+    closed, the loop would reuse its descriptor, and libuv aborts the process rather than close it.
     """
     if not is_greenlet:
         with suppress(OSError):
@@ -43,16 +42,16 @@ def _new_loop(*, is_greenlet: bool) -> asyncio.AbstractEventLoop:
 
 
 class LoopThread:
-    """A thread with an event loop, on which a client is open."""
+    """A thread that runs an event loop and keeps a client open on it."""
 
     def __init__(self, client: AbstractAsyncContextManager[object]) -> None:
         self._client = client
         self._begun: Future[None] = Future()
-        self._works: weakref.WeakSet[Coroutine[Any, Any, Any]] = weakref.WeakSet()
+        self._coroutines: weakref.WeakSet[Coroutine[Any, Any, Any]] = weakref.WeakSet()
         self.is_ending = False
         """Whether `stop` was called."""
         self._lock = threading.RLock()
-        """Keeps work from being submitted after the event loop has ended, when it would never complete."""
+        """Prevents submitting work after the event loop stops, when it would never complete."""
         self._is_program_ending = False
         self._thread = threading.Thread(
             target=self._main, args=(threading.get_native_id(),), name="quorumlog client", daemon=True
@@ -76,12 +75,12 @@ class LoopThread:
             self._end = asyncio.Event()
             self._begun.set_result(None)
             await self._end.wait()
-            await asyncio.sleep(0)  # until all that other threads have submitted has become a task
-            works = [task for task in asyncio.all_tasks() if task.get_coro() in self._works]
-            for work in works:
+            await asyncio.sleep(0)  # let work submitted by other threads become tasks
+            tasks = [task for task in asyncio.all_tasks() if task.get_coro() in self._coroutines]
+            for work in tasks:
                 work.cancel()
-            if works:
-                await asyncio.wait(works)  # lock waiters leave their queues
+            if tasks:
+                await asyncio.wait(tasks)  # lock waiters leave their queues
 
     @property
     def is_alive(self) -> bool:
@@ -89,17 +88,17 @@ class LoopThread:
         return self._thread.is_alive()
 
     def begin(self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
-        """Begin `work` on the event loop. Raises Closed."""
+        """Schedule `work` on the event loop. Raises Closed."""
         with self._lock:
             if not self.is_ending:
-                self._works.add(work)
+                self._coroutines.add(work)
                 return asyncio.run_coroutine_threadsafe(work, self._loop)
         work.close()
-        self._stay_if_program_ends()
+        self._block_if_exiting()
         raise Closed
 
     def run(self, work: Coroutine[Any, Any, Result]) -> Result:
-        """Return the result of `work`. Cancels it if this thread is interrupted, as by Ctrl-C."""
+        """Run `work` and return its result. Cancel it if this thread is interrupted, e.g. by Ctrl-C."""
         future = self.begin(work)
         try:
             return self.result_of(future)
@@ -108,14 +107,14 @@ class LoopThread:
             raise
 
     def result_of(self, future: Future[Result]) -> Result:
-        """Wait for what `begin` returned."""
+        """Wait for a future returned by `begin`."""
         try:
             return future.result()
         except CancelledError:
-            self._stay_if_program_ends()
+            self._block_if_exiting()
             raise
 
-    def _stay_if_program_ends(self) -> None:
+    def _block_if_exiting(self) -> None:
         """Block forever if the interpreter is exiting. The caller is then a daemon thread, which would only
         print an error."""
         if self._is_program_ending:
@@ -123,11 +122,11 @@ class LoopThread:
 
     def set_event(self, event: asyncio.Event) -> None:
         """Set an asyncio event from another thread."""
-        with suppress(RuntimeError):  # the loop is closed, and nobody waits
+        with suppress(RuntimeError):  # the loop is closed, so there are no waiters
             self._loop.call_soon_threadsafe(event.set)
 
     def stop(self, *, is_program_ending: bool = False) -> None:
-        """End all calls and the thread."""
+        """Cancel all calls and stop the thread."""
         if self.is_alive:
             self._is_program_ending = is_program_ending
             with self._lock:
@@ -138,8 +137,7 @@ class LoopThread:
 
 
 class BlockingContext(Generic[Item]):
-    """Lets a blocking thread enter and leave an async context manager that runs on the client's event
-    loop."""
+    """An adapter that lets a blocking thread use an async context manager on the client's event loop."""
 
     def __init__(
         self,
@@ -147,15 +145,14 @@ class BlockingContext(Generic[Item]):
         context: AbstractAsyncContextManager[Item],
         abandon: Callable[[], None] = lambda: None,
     ) -> None:
-        """Wrap `context`. `abandon` is called if the context ends while the blocking code is still running,
-        because the client closes."""
+        """Wrap `context`. `abandon` is called if the client closes while the blocking code is running."""
         self._thread = thread
         self._context = context
         self._abandon = abandon
         self._entered: Future[Item] = Future()
         self._left = asyncio.Event()
         self.is_ending = threading.Event()
-        """Set when the context is cancelled, so that the blocking code should stop."""
+        """Set when the context is cancelled, to signal the blocking code to stop."""
 
     def enter(self) -> Item:
         self._running = self._thread.begin(self._run())

@@ -1,11 +1,11 @@
-"""Moves a client's calls to a nearer endpoint: back to the first one, or with `nearest` to any.
+"""Moves a client's calls to a nearer endpoint: back to the first, or to any endpoint with `nearest`.
 
-The rule: *calls move to an endpoint that is healthy and clearly nearer in several samples in a row*. The
-distance is the time of a status request, which a member answers without its peers. The samples are taken in
-the background, and only a response starts them. So no call waits for them, and an idle client sends nothing.
+The rule: *calls move to an endpoint that is healthy and clearly nearer in several consecutive samples*.
+Distance is the round-trip time of a status request, which a member answers locally. Sampling runs in the
+background and is only triggered by a response, so no call waits for it and an idle client sends nothing.
 
 Calls in flight and open watches stay where they are, and may show the client a revision that the new member
-has yet to apply. A serializable read that would step back for that reason is repeated at the former member.
+has yet to apply. A serializable read that would go back in time is therefore repeated at the former member.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from kvstore.pb.rpc_pb2 import StatusRequest, StatusResponse
 from ngrpc.sockets.racing import first_success
 
 CHECK_INTERVAL_S: Final = 10.0
-"""The time between two checks, and from a failover to the first."""
+"""The interval between checks, and the delay before the first check after a failover."""
 MOVE_INTERVAL_S: Final = 30.0
-"""The time from a move to the next check. It limits the cost of a member that fails again and again."""
+"""The delay before the next check after a move. It limits the cost of a member that fails repeatedly."""
 SAMPLES: Final = 3
 SAMPLE_INTERVAL_S: Final = 1.0
-"""The samples span two election timeouts, after which a member of etcd knows that it is cut off."""
+"""The samples span two election timeouts, after which an etcd member detects that it is partitioned."""
 GAIN_S_MIN: Final = 0.005
 """A smaller difference between two round trips may be noise."""
 
@@ -55,7 +55,7 @@ def is_fit(status: StatusResponse, earlier: StatusResponse) -> bool:
 
 
 async def first_to_connect(connections: Sequence[Connection], deadline: Deadline) -> Connection | None:
-    """Dial all at once. The slower ones go on dialling after this returns."""
+    """Dial all connections concurrently and return the first to connect. The others keep dialling."""
 
     async def connect(connection: Connection) -> Connection:
         await connection.connect(deadline)
@@ -67,12 +67,12 @@ async def first_to_connect(connections: Sequence[Connection], deadline: Deadline
 
 
 class NearestEndpoint:
-    """Compares the connection in use with the candidates from time to time."""
+    """Periodically compares the current connection with the candidates."""
 
     def __init__(
         self, candidates: Sequence[Connection], timeout_s: float, prefer: Callable[[Connection], None]
     ) -> None:
-        """Schedule the first check. `timeout_s` is the client's connect timeout. `prefer` sends further calls
+        """Schedule the first check. `timeout_s` is the client's connect timeout. `prefer` routes future calls
         to a connection."""
         self._candidates = candidates
         self._timeout_s = timeout_s
@@ -82,7 +82,7 @@ class NearestEndpoint:
         self._next_check = Deadline(0)
         self._task: asyncio.Task[None] | None = None
         self._former: dict[Connection, None] = {}
-        """The connections that calls have left although they served."""
+        """The connections that calls were moved away from while they were still serving."""
         self.moves = 0
 
     def record_response(self, connection: Connection) -> None:
@@ -96,7 +96,7 @@ class NearestEndpoint:
             self._task = asyncio.create_task(self._check(connection))
 
     def cancel(self) -> list[asyncio.Task[None]]:
-        """Stop for good. Return the tasks to wait for."""
+        """Stop permanently and return the tasks to wait for."""
         self._candidates = self._others = []
         return [self._task] if self._task is not None and self._task.cancel() else []
 
@@ -143,8 +143,8 @@ class NearestEndpoint:
     async def read_monotonically(
         self, read: Awaitable[Any], ask: Callable[[Connection, Deadline], Awaitable[Any]], deadline: Deadline
     ) -> Any:
-        """Return the response to a serializable `read` after a move. If a former member has shown a later
-        revision, `ask` that one instead. If it fails, the read steps back, as in any failover."""
+        """Return the response to a serializable `read` after a move. If a former member showed a later
+        revision, query it with `ask` instead. If that fails, the read goes back in time, as in a failover."""
         former = max(self._former, key=lambda each: each.revision)
         seen = former.revision
 
@@ -154,7 +154,7 @@ class NearestEndpoint:
         try:
             response = await read
         except RequestRefused as refusal:
-            if refusal.message == FUTURE_REVISION_TEXT:  # etcd does not wait for a revision that a read names
+            if refusal.message == FUTURE_REVISION_TEXT:  # etcd does not wait for a requested revision
                 with suppress(ClientError):
                     return await ask_former()
             raise

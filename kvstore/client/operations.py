@@ -1,4 +1,4 @@
-"""The requests of a client as immutable values: operations, comparisons, transactions.
+"""Client requests as immutable values: operations, comparisons and transactions.
 
 The same values serve as single requests and inside a transaction. The client rejects only what cannot be
 encoded. All other validation is left to the server, whose errors are part of the API and the same for both
@@ -23,11 +23,11 @@ CompareOperator = Literal["=", "!=", "<", ">"]
 LARGEST_INT64 = 2**63 - 1
 
 TXN_OPERATIONS_MAX: Final = 128
-"""The default of --max-txn-ops, here and in etcd."""
+"""The default of --max-txn-ops, in both quorumlog and etcd."""
 
 
 def prefix_range(prefix: StrOrBytes) -> tuple[bytes, bytes]:
-    """Return (key, range_end) of all keys that begin with `prefix`; an empty one means all keys."""
+    """Return the (key, range_end) covering all keys with `prefix`. An empty prefix covers every key."""
     return key_ranges.prefix_range(to_bytes("prefix", prefix))
 
 
@@ -193,12 +193,12 @@ class Txn:
 
     @property
     def is_write(self) -> bool:
-        """True if either branch may change the store. Then it is not safe to retry blindly."""
+        """True if either branch may change the store, which makes blind retries unsafe."""
         return any(map(_is_write, self.success + self.failure))
 
     @property
     def is_serializable(self) -> bool:
-        """True if every read in it can be answered without a majority."""
+        """True if every read in the txn can be served without a majority."""
         operations = self.success + self.failure
         return bool(operations) and all(map(_is_serializable, operations))
 

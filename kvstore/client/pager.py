@@ -1,4 +1,4 @@
-"""Pagination of a range of keys: where the next page begins, its revision, and its size."""
+"""Pagination of a key range: the next page's start key, revision and size."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Page = TypeVar("Page", "RangeResult", "RangeResponse")
 Page_co = TypeVar("Page_co", covariant=True)
 
 _SHRINK_FACTOR: Final = 32
-"""The divisor of the page size after a refusal. It is large because etcd reads a refused page in full."""
+"""The page size divisor after a rejection. It is large because etcd reads a rejected page in full."""
 
 _SMALL_PAGE_KEYS: Final = 32
 """If a page of at most this many keys times out, its size is not the cause."""
@@ -31,10 +31,10 @@ class ReadRange(Protocol[Page_co]):
 class Pager(Generic[Page]):
     """A cursor over the keys in [key, range_end): `while pager.has_more: await pager.read(100)`.
 
-    All pages show `revision`, by default that of the first page. With `pin_revision=False` the default is the
-    newest revision for each page, so a compaction cannot interrupt the scan.
+    All pages are read at `revision`, which defaults to the first page's revision. With `pin_revision=False`,
+    each page defaults to the newest revision instead, so a compaction cannot interrupt the scan.
 
-    A request can limit the keys of a page, but not its bytes. With `page_bytes`, the pager aims at that size:
+    A request can limit a page's key count but not its bytes. With `page_bytes`, the pager targets that size:
     it estimates from the previous page how many keys fit, and retries an oversized page with fewer keys.
     """
 
@@ -54,10 +54,10 @@ class Pager(Generic[Page]):
         self._page_bytes = page_bytes
         self._fitting_keys = LARGEST_INT64
         self.key = key
-        """Where the next page begins. Change it, or `range_end`, to continue elsewhere."""
+        """The start of the next page. Change it, or `range_end`, to continue elsewhere."""
         self.range_end = range_end
         self.has_more = True
-        """False if the latest page has reached the end of its range."""
+        """False if the latest page reached the end of its range."""
 
     async def read(self, keys_max: int) -> Page:
         """Return the next page, which has at most `keys_max` keys. Raises ClientError."""
@@ -85,7 +85,7 @@ class Pager(Generic[Page]):
 
 
 def size_of(page: Page) -> int:
-    """Return the bytes of a page's keys and values."""
+    """Return the total size of a page's keys and values."""
     return sum(len(kv.key) + len(kv.value) for kv in page.kvs)
 
 

@@ -1,4 +1,4 @@
-"""Finds out which keys the user of a client may read, and whether the server would accept its writes."""
+"""Determines which keys a client's user may read, and whether the server would accept its writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.pb.history_pb2 import HistoryReadableRequest
 
 
 async def has_unreadable_keys(calls: Failover, revision: int, timeout_s: float) -> bool:
-    """Return whether the server reports that `revision` has changed a key that the user may not read. etcd
+    """Return whether the server reports that `revision` changed a key that the user may not read. etcd
     cannot report it."""
     request = HistoryReadableRequest(revision=revision)
     try:
@@ -28,7 +28,7 @@ async def has_unreadable_keys(calls: Failover, revision: int, timeout_s: float) 
 
 
 async def readable_ranges(auth: Auth, user: str) -> list[KeyRange]:
-    """Return ranges in ascending order that do not overlap."""
+    """Return the ranges that `user` may read, sorted and non-overlapping."""
     granted: list[KeyRange] = []
     for role in (await auth.user_get(user)).names:
         granted += (
@@ -54,12 +54,12 @@ async def probe(
     repair: bool = False,
     timeout_s: float | None = None,
 ) -> None:
-    """Raise RequestRefused if the server would refuse `writes`, for their size or for a permission.
+    """Raise RequestRefused if the server would reject `writes` as too large or not permitted.
 
-    It checks both branches of a txn, and they are in the one that is never taken.
+    The server checks both branches of a txn, so the writes are placed in a branch that is never taken.
     """
     try:
-        with suppress(PolicyUnmet):  # accepted all the same
+        with suppress(PolicyUnmet):  # the txn was still accepted
             await client.txn(Txn(failure=tuple(writes)), repair=repair, timeout_s=timeout_s)
-    except OutcomeUnknown as error:  # it changes nothing, whatever its outcome
+    except OutcomeUnknown as error:  # the txn changes nothing either way
         raise Unavailable(error.message, code=error.code, endpoint=error.endpoint) from None

@@ -1,4 +1,4 @@
-"""A local copy of the keys under a prefix, which a watch keeps up to date."""
+"""A local copy of the keys under a prefix, kept up to date by a watch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.client.watch import HistoryCompacted
 
 @dataclass(slots=True)
 class PrefixCache:
-    """The keys that begin with some prefix, as far as they are known."""
+    """The last known state of the keys under a prefix."""
 
     header: Header
     kvs: dict[bytes, KeyValue]
@@ -24,14 +24,14 @@ class PrefixCache:
 async def states(
     client: BasicClient, prefix: bytes, *, tell_stale: bool = False
 ) -> AsyncGenerator[PrefixCache, None]:
-    """Yield all keys that begin with `prefix`: now, and after each revision that changes them. The same
+    """Yield all keys that begin with `prefix` initially and after each revision that changes them. The same
     object is yielded each time, until the history is compacted."""
     while True:
-        found = await client.get_prefix(prefix)
-        keys = PrefixCache(found.header, {kv.key: kv for kv in found})
+        initial = await client.get_prefix(prefix)
+        keys = PrefixCache(initial.header, {kv.key: kv for kv in initial})
         yield keys
         with suppress(HistoryCompacted):  # then read everything again
-            start = found.header.revision + 1
+            start = initial.header.revision + 1
             changes = client.watch_prefix(prefix, start_revision=start, tell_stale=tell_stale)
             async with aclosing(changes) as events:
                 async for event in events:
@@ -48,7 +48,7 @@ async def states(
 
 async def follow_prefix(client: BasicClient, prefix: StrOrBytes) -> AsyncGenerator[RangeResult, None]:
     """See `Client.follow_prefix`."""
-    async with aclosing(states(client, to_bytes("prefix", prefix), tell_stale=True)) as found:
-        async for keys in found:
+    async with aclosing(states(client, to_bytes("prefix", prefix), tell_stale=True)) as updates:
+        async for keys in updates:
             kvs = tuple(keys.kvs[key] for key in sorted(keys.kvs))
             yield RangeResult(keys.header, kvs, more=False, count=len(kvs), is_stale=keys.is_stale)

@@ -1,4 +1,4 @@
-"""Range reads that may take several requests. All pages of a read show the same revision."""
+"""Range reads that may take several requests. All pages of a read use the same revision."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from kvstore.client.pager import Pager, size_of
 from kvstore.client.results import KeyValue, RangeResult, header_from, key_value_from, range_from
 from kvstore.pb.rpc_pb2 import RangeResponse
 
-_CONVERTED_AT_ONCE: Final = 64
-"""Keys that `read_all` converts in one iteration of the event loop. Sending a request takes a few."""
+_CONVERT_BATCH_KEYS: Final = 64
+"""The number of keys that `read_all` converts per event loop iteration. A request takes a few iterations."""
 
 
 async def read_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
-    """Send one request. A page that would be too large has fewer keys than the limit."""
+    """Send one request. The server may return fewer keys than the limit to keep the page small enough."""
     return range_from(await _request(calls, operation, timeout_s))
 
 
@@ -50,14 +50,14 @@ async def read_pages(
 
 
 async def read_all(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
-    """Return the pages of `read_pages` as one. Each is converted while the member reads the next."""
+    """Merge the pages of `read_pages` into one result, converting each while the member reads the next."""
     kvs: list[KeyValue] = []
 
     async def convert(page: RangeResponse) -> None:
-        for start in range(0, len(page.kvs), _CONVERTED_AT_ONCE):
+        for start in range(0, len(page.kvs), _CONVERT_BATCH_KEYS):
             if start:
                 await asyncio.sleep(0)
-            kvs.extend(map(key_value_from, page.kvs[start : start + _CONVERTED_AT_ONCE]))
+            kvs.extend(map(key_value_from, page.kvs[start : start + _CONVERT_BATCH_KEYS]))
 
     async with aclosing(read_pages(calls, operation, timeout_s)) as pages:
         page = await anext(pages)
@@ -124,8 +124,8 @@ def _pager_after(
     """Return a pager for the keys that follow the page `first`."""
 
     async def read_range(key: bytes, range_end: bytes, *, limit: int, revision: int) -> RangeResponse:
-        rest = replace(operation, key=key, range_end=range_end, limit=limit, revision=revision)
-        return await _read_next_page(calls, rest, timeout_s)
+        next_page = replace(operation, key=key, range_end=range_end, limit=limit, revision=revision)
+        return await _read_next_page(calls, next_page, timeout_s)
 
     bounds = to_bytes("key", operation.key), to_bytes("range_end", operation.range_end)
     pager = Pager(read_range, *bounds, revision=operation.revision)

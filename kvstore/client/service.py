@@ -1,4 +1,4 @@
-"""Registers services, and finds them by name. kvstore.registry describes what is stored."""
+"""Service registration and discovery. See kvstore.registry for the storage format."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ class Registration:
         self.instance = instance
 
     async def __aenter__(self) -> Registration:
-        begun = asyncio.get_running_loop().create_future()
-        self._keeping = asyncio.create_task(self._keep(begun))
+        registered = asyncio.get_running_loop().create_future()
+        self._keeping = asyncio.create_task(self._keep(registered))
         try:
-            await begun
+            await registered
         except BaseException:
             await self._end()
             raise
@@ -58,36 +58,36 @@ class Registration:
         if not self._keeping.cancelled():
             self._keeping.result()
 
-    async def _keep(self, begun: asyncio.Future[None]) -> None:
+    async def _keep(self, registered: asyncio.Future[None]) -> None:
         """Keep the instance registered until cancelled. Only the first attempt may fail."""
         try:
             while True:
                 try:
-                    await self._register(begun)
+                    await self._register(registered)
                 except LeaseLost:
-                    logger.warning("%s is not registered at %s any more", *self._place)
+                    logger.warning("%s is not registered at %s any more", *self._name_and_address)
                 except ClientError as error:
-                    if not begun.done():
+                    if not registered.done():
                         raise
-                    logger.info("%s is not registered at %s yet: %s", *self._place, error)
+                    logger.info("%s is not registered at %s yet: %s", *self._name_and_address, error)
                     await asyncio.sleep(RETRY_BACKOFF_S)
         except Exception as error:
-            if begun.done():
+            if registered.done():
                 raise
-            begun.set_exception(error)
+            registered.set_exception(error)
 
-    async def _register(self, begun: asyncio.Future[None]) -> None:
+    async def _register(self, registered: asyncio.Future[None]) -> None:
         """Register the instance until cancelled, or until the lease is lost."""
         async with self._client.lease(self._ttl_s) as lease:
             await self._client.put(self.instance.key, self.instance.value, lease=lease.id)
             lease.verify = lambda: self._client.get(self.instance.key)
-            logger.info("%s is registered at %s", *self._place)
-            if not begun.done():
-                begun.set_result(None)
+            logger.info("%s is registered at %s", *self._name_and_address)
+            if not registered.done():
+                registered.set_result(None)
             await asyncio.Event().wait()
 
     @property
-    def _place(self) -> tuple[str, str]:
+    def _name_and_address(self) -> tuple[str, str]:
         return self.instance.name, self.instance.address
 
 
@@ -95,8 +95,8 @@ async def follow(client: BasicClient, name: str) -> AsyncGenerator[tuple[Service
     """See `Client.service_watch`."""
     check_name(name)
     last = None
-    async with aclosing(states(client, prefix_of(name))) as found:
-        async for registered in found:
+    async with aclosing(states(client, prefix_of(name))) as updates:
+        async for registered in updates:
             instances = instances_from((kv.key, kv.value) for kv in registered.kvs.values())
             if instances != last:
                 last = instances

@@ -1,15 +1,15 @@
 """Exactly-once writes: a put, delete or txn whose outcome is unknown is retried in a session.
 
-The cluster remembers the latest write of each session (kvstore.mvcc.sessions), so each call in flight takes a
-session of its own from a pool. The client names new sessions itself, with a birth index that a member has
-told it. A write is sent without a session, and never retried blindly, if the server is etcd, runs an earlier
-release, or has sessions turned off.
+The cluster remembers the latest write of each session (kvstore.mvcc.sessions), so each in-flight call takes
+its own session from a pool. The client names new sessions itself, using a birth index obtained from a member.
+If the server is etcd, runs an earlier release or has sessions disabled, writes are sent without a session and
+are never retried blindly.
 
-A write in a session that was evicted could not be retried. So a write uses only a session that has just been
-used, or one whose birth index a member has just confirmed to be above the floor of evictions.
+A write in an evicted session could not be retried. A write therefore only uses a session that was used
+recently, or whose birth index a member recently confirmed to be above the eviction floor.
 
-Once an attempt has had an unknown outcome, only the stored response settles the call. That a later attempt
-was refused says nothing about the earlier one.
+After an attempt with an unknown outcome, only the stored response settles the call. The rejection of a later
+attempt implies nothing about the earlier attempt.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from kvstore.pb.session_pb2 import SessionsOpenRequest, SessionsOpenResponse
 
 DISABLED_RECHECK_S: Final = 1.0
 UNSUPPORTED_RECHECK_S: Final = 60.0
-"""How long to wait before asking again a cluster whose sessions are off, and a server that has none."""
+"""The delays before rechecking a cluster with sessions disabled, and a server without session support."""
 
 FRESH_S: Final = 2.0
-"""How long a session counts as present after it was used or confirmed. No cluster turns over its whole table
-of sessions in this time."""
+"""How long a session is assumed to exist after it was used or confirmed. No cluster turns over its whole
+session table in this time."""
 
 _OPEN_REQUEST: Final = SessionsOpenRequest()
 
@@ -50,22 +50,22 @@ class Session:
     cluster_id: int
     birth_index: int
     name: str
-    """These two and a random number, as in the metadata."""
+    """The cluster id, the birth index and a random number, as sent in the metadata."""
     sequence: int = 0
     fresh: Deadline | None = None
-    """How long it counts as present, from the start of its last successful write."""
+    """How long the session is assumed to exist, counted from the start of its last successful write."""
 
 
 class Sessions:
-    """The idle sessions of a client."""
+    """A client's pool of idle sessions."""
 
     def __init__(self) -> None:
         self._opened = SessionsOpenResponse()
-        """The latest response to a request for sessions. Its birth index is 0 if the cluster has none."""
+        """The latest Sessions/Open response. Its birth index is 0 if the cluster has no sessions."""
         self._recheck = Deadline(0)
-        """When a member must be asked again."""
+        """The time at which that response must be refreshed."""
         self._opening: dict[Connection, asyncio.Future[ClientError | None]] = {}
-        """The requests in flight, and how each has failed."""
+        """The in-flight Open requests. Each resolves to its error, or to None."""
         self._idle: list[Session] = []
 
     async def take(self, connection: Connection, deadline: Deadline) -> Session | None:
@@ -90,7 +90,7 @@ class Sessions:
         return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{os.urandom(8).hex()}")
 
     async def refresh(self, connection: Connection, deadline: Deadline) -> None:
-        """Ask the member if that is due. A burst of writes shares one request."""
+        """Refresh the birth index from the member if it is due. A burst of writes shares one request."""
         while not self._recheck.left_s and (opening := self._opening.get(connection)):
             await asyncio.wait([opening], timeout=deadline.left_s)
             if not opening.done():
@@ -127,12 +127,12 @@ class Sessions:
         self._idle.append(session)
 
     def discard_all(self) -> None:
-        """Start over, because a server does not accept a session."""
+        """Discard all sessions after a server rejected one."""
         self._idle, self._opened, self._recheck = [], SessionsOpenResponse(), Deadline(0)
 
 
 class SessionWrite(Generic[Response]):
-    """The attempts of one write."""
+    """The retry state of one exactly-once write."""
 
     __slots__ = ("_deadline", "_metadata", "_method", "_request", "_session", "_sessions", "unknown")
 
@@ -154,22 +154,22 @@ class SessionWrite(Generic[Response]):
         """The error of the last attempt that may have been applied."""
 
     async def prepare_while(self, connecting: Awaitable[None], connection: Connection) -> None:
-        """Ask for a session while `connecting`, which saves a round trip. Raises ClientError.
+        """Request a session while awaiting `connecting`, which saves a round trip. Raises ClientError.
 
-        The write itself waits for the member's answer: sent to one that hangs, it would be in doubt.
+        The write itself waits for the response: if sent to a hung member, its outcome would be unknown.
         """
         if self._session is not None:
             return await connecting
-        asking = asyncio.create_task(self._sessions.refresh(connection, self._deadline))
+        refreshing = asyncio.create_task(self._sessions.refresh(connection, self._deadline))
         try:
             await connecting
-            await asking
+            await refreshing
         finally:
-            asking.cancel()
-            await asyncio.gather(asking, return_exceptions=True)
+            refreshing.cancel()
+            await asyncio.gather(refreshing, return_exceptions=True)
 
     async def attempt(self, connection: Connection) -> tuple[Response, dict[str, str]]:
-        """Send the write once. Raises Unavailable if it may be sent again, and otherwise ClientError."""
+        """Send the write once. Raises Unavailable if it may be retried, otherwise another ClientError."""
         for _ in range(2):
             session = self._session = self._session or await self._sessions.take(connection, self._deadline)
             if session is None:
@@ -190,7 +190,7 @@ class SessionWrite(Generic[Response]):
                     raise OutcomeUnknown(
                         refusal.message, code=refusal.code, endpoint=refusal.endpoint, is_write=True
                     )
-                break  # another member, or a later attempt, may get as far as the stored response
+                break  # another member, or a later attempt, may reach the stored response
             if refusal.message != SESSION_EXPIRED_TEXT and refusal.code != "UNIMPLEMENTED":
                 raise refusal
             self._sessions.discard_all()
@@ -198,7 +198,7 @@ class SessionWrite(Generic[Response]):
         raise _retry_after(refusal)
 
     def end(self) -> None:
-        """Release the session. Its next write prevents a late application of this one."""
+        """Release the session. Its next write prevents this write from being applied late."""
         if self._session is not None:
             self._sessions.release(self._session)
 
@@ -212,7 +212,7 @@ class SessionWrite(Generic[Response]):
 
 
 class IdempotentWrite(Generic[Response]):
-    """The attempts of a write that needs no session, because a second one changes nothing."""
+    """The retry state of a write that needs no session because repeating it changes nothing."""
 
     def __init__(
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
@@ -225,7 +225,7 @@ class IdempotentWrite(Generic[Response]):
         """The error of the last attempt that may have been applied."""
 
     async def attempt(self, connection: Connection) -> tuple[Response, dict[str, str]]:
-        """Send the write once. Raises Unavailable if it may be sent again, and otherwise ClientError."""
+        """Send the write once. Raises Unavailable if it may be retried, otherwise another ClientError."""
         metadata = (*self._metadata, *(wire.RETRY if self.unknown and self._method.marks_retries else ()))
         try:
             return await connection.call_with_trailers(self._method, self._request, self._deadline, metadata)

@@ -1,4 +1,4 @@
-"""Asks a restored cluster which backup its history comes from."""
+"""Queries a restored cluster for the backup that its history came from."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Source(NamedTuple):
 
     cluster_id: int = 0
     revision: int = 0
-    """No later revision is from the backup. It may be known although the backup's cluster is not."""
+    """The last revision that can be from the backup. It may be known even if `cluster_id` is not."""
 
     def cluster_at(self, revision: int) -> int:
         """Return the id of the backup's cluster if the backup includes `revision`, and otherwise 0."""
@@ -23,11 +23,11 @@ class Source(NamedTuple):
 
 
 async def source_of(calls: Failover) -> Source:
-    """Ask a member. etcd reports no source. Raises ClientError."""
+    """Fetch the cluster's source from a member. etcd reports none. Raises ClientError."""
     try:
-        found = await calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)
+        response = await calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)
     except RequestRefused as error:
         if error.code != "UNIMPLEMENTED":
             raise
         return Source()
-    return Source(found.cluster_id, found.revision)
+    return Source(response.cluster_id, response.revision)

@@ -1,8 +1,8 @@
 """Grants the leases for puts with a TTL.
 
-Each put gets a new lease, and leaves alone the one that it finds on the key, which expires in its own time.
-Reusing that lease would let a caller who has kept its id delete a newer value. Revoking it would keep an undo
-or an import from restoring the old value, and delete any other key that has been attached to it.
+Each put gets a new lease and leaves the key's previous lease to expire. Reusing that lease would let a caller
+that kept its id delete a newer value. Revoking it would prevent an undo or import from restoring the old
+value, and would delete any other keys attached to it.
 
 The grant precedes the write. A crash between the two leaves a lease without keys, which expires.
 """
@@ -34,13 +34,13 @@ _LATE_TEXT: Final = "the TTL ended before the put arrived"
 
 
 class _LatePut(Unavailable, RequestRefused):
-    """A put arrived after its lease had ended. The manual promises that this is also a RequestRefused."""
+    """A put arrived after its lease ended. The manual guarantees that this is also a RequestRefused."""
 
     fault: ClassVar[Fault] = "cluster"
 
 
 class _KeyTtl(NamedTuple):
-    """What a lease is made for."""
+    """The key and TTL that a lease is granted for."""
 
     key: bytes
     ttl_s: int
@@ -60,7 +60,7 @@ def has_ttl(txn: Txn) -> bool:
 
 
 class TtlLeases:
-    """The leases for the puts with a TTL in one write. A single put is given as a txn of its own."""
+    """The leases for the puts with a TTL in one write. A single put is passed wrapped in a txn."""
 
     def __init__(self, calls: Failover, txn: Txn, timeout_s: float | None) -> None:
         self._calls = calls
@@ -109,25 +109,25 @@ class TtlLeases:
         try:
             for each, lease_id in self._leases.items():
                 request = build(rpc_pb2.LeaseGrantRequest, TTL=each.ttl_s, ID=lease_id)
-                with suppress(PolicyUnmet):  # granted all the same. The write reports on the policy
+                with suppress(PolicyUnmet):  # still granted; the write itself reports the policy
                     await self._calls.write(wire.LEASE_GRANT, request, self._timeout_s)
                 self._granted.append(each)
         except RequestRefused:
             raise
-        except ClientError as error:  # the caller asks about the write, which was not sent
+        except ClientError as error:  # report on the caller's write, which was not sent
             raise Unavailable(
                 error.message, code=error.code, endpoint=error.endpoint, is_write=True
             ) from error
 
     async def _revoke(self, unused: Iterable[_KeyTtl]) -> None:
-        with suppress(ClientError):  # then the rest expires
+        with suppress(ClientError):  # the remaining leases will expire
             for each in unused:
                 request = rpc_pb2.LeaseRevokeRequest(ID=self._leases[each])
-                with suppress(RequestRefused):  # it has expired already
+                with suppress(RequestRefused):  # already expired
                     await self._calls.write(wire.LEASE_REVOKE, request, self._timeout_s)
 
     async def _may_lack_named_lease(self) -> bool:
-        """Return False if all leases exist that the caller has named in other puts of the txn."""
+        """Return whether a lease that the caller specified in another put of the txn may be missing."""
         named = {put.lease for put in _puts(self._txn) if put.lease}
         try:
             statuses = [await self._status(lease_id) for lease_id in named]
@@ -153,7 +153,7 @@ def _puts(txn: Txn) -> Iterator[Put]:
 
 
 def _executed_puts(txn: Txn, result: TxnResult) -> Iterator[Put]:
-    """Yield the puts in the branches that `result` has taken."""
+    """Yield the puts in the branches that were executed, according to `result`."""
     nested = (each for each in result.responses if isinstance(each, TxnResult))
     for operation in txn.success if result.succeeded else txn.failure:
         if isinstance(operation, Put):

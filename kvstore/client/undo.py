@@ -1,24 +1,24 @@
-"""Undo: reverses what one revision did, or all revisions since one, by new writes.
+"""Undo: reverses one revision, or all revisions after a given one, with new writes.
 
-Each key that they have put or deleted is judged by its value and lease now. The first row that fits counts:
+Each key that the revisions put or deleted is classified by its current value and lease. The first match wins:
 
     as before the revisions                                 already undone
     not as the revisions left it                            changed since: never written
     as the revisions left it, but its former lease is gone  not written, since that value would be gone too
     as the revisions left it                                restored, or deleted if they created it
 
-An undo that would be partial is a *conflict*, and is refused unless the caller accepts a part. An ended lease
-is no conflict if all keys in the last two rows are absent: then no value is lost, and no wrong one stays.
+A partial undo is a *conflict* and is rejected unless the caller opts in. An ended lease is not a conflict if
+all keys in the last two rows are absent, since no value is lost and no wrong value remains.
 
-An undo of all revisions since one also meets what other clients have done meanwhile. It leaves two kinds of
-keys alone, without a conflict: those of locks, elections and registrations (`is_held`), and those that
-have *expired*. Such a key is absent, its former lease has ended, and no txn has moved it to another key.
+Undoing multiple revisions also covers other clients' writes. Two kinds of keys are skipped without a
+conflict: the keys of locks, elections and registrations (`is_held`), and *expired* keys. A key counts as
+expired if it is absent, its former lease has ended, and no txn moved it to another key.
 
-A first pass judges all keys, checks that the user may write them, and writes nothing. If the writes fit into
-one txn, that is sent. Otherwise a second pass judges the keys again, and sends a txn for each page. Every txn
-requires that its keys are still as they were judged.
+The first pass classifies all keys and checks write permissions without writing. If the writes fit in one txn,
+it is sent. Otherwise a second pass reclassifies the keys and sends one txn per page. Every txn is conditional
+on its keys being unchanged since they were classified.
 
-Nothing else is stored. An interruption leaves some keys undone, which the next run finds in the first row.
+No other state is stored. After an interruption, the next run sees the finished keys as already undone.
 """
 
 from __future__ import annotations
@@ -53,27 +53,27 @@ from kvstore.key_ranges import RESERVED_PREFIX, KeyRange, prefix_range
 from kvstore.lock_leases import KEPT_ALIVE_LEASES, LOCK_LEASES
 
 LISTED_KEYS_MAX: Final = 1000
-"""How many keys of each kind a result lists. A revision may have changed millions."""
+"""The maximum number of keys that a result lists per outcome. A revision may have changed millions."""
 
 _TXN_BYTES_MAX: Final = 1536 * 1024
 """The default of --max-request-bytes."""
 _WRITE_BYTES: Final = 32
-"""About what a comparison and a put take in a request, besides key and value."""
+"""The approximate request overhead of a comparison and a put, excluding the key and value."""
 _ATTEMPTS_MAX: Final = 20
-"""How often the same txn may lose a race. Somebody may put a key again and again with the same value."""
+"""The number of races that one txn may lose. Another client may keep putting a key with the same value."""
 
 UndoProgress: TypeAlias = Callable[[Literal["checking", "writing"], int, int], None]
-"""Called with the stage, the number of keys done in it, and their total, which is 0 while it is unknown."""
+"""A callback that receives the stage, the number of keys done in it, and the total (0 while unknown)."""
 
 
 @dataclass(slots=True)
 class UndoKeys:
-    """The keys with one outcome of an undo."""
+    """The keys that share one outcome of an undo."""
 
     count: int = 0
-    """How many there are."""
+    """The total number of keys."""
     keys: list[bytes] = field(default_factory=list)
-    """The first thousand of them."""
+    """The first thousand keys."""
 
     def _add(self, key: bytes) -> None:
         self.count += 1
@@ -83,36 +83,36 @@ class UndoKeys:
 
 @dataclass(slots=True)
 class UndoResult:
-    """What an undo has done with the keys that the revision had changed, or would do after a dry run."""
+    """The outcome of an undo for each changed key, or the predicted outcome after a dry run."""
 
     restored: UndoKeys = field(default_factory=UndoKeys)
-    """Keys that have their former value and lease again."""
+    """Keys restored to their former value and lease."""
     deleted: UndoKeys = field(default_factory=UndoKeys)
-    """Keys that the revision had created."""
+    """Keys deleted because the revision created them."""
     already_undone: UndoKeys = field(default_factory=UndoKeys)
-    """Keys that were as before the revision, for example because of an earlier undo."""
+    """Keys already in their former state, for example because of an earlier undo."""
     changed: UndoKeys = field(default_factory=UndoKeys)
-    """Keys that were left alone because their value or lease has changed since the revision."""
+    """Keys skipped because their value or lease has changed since the revision."""
     lease_ended: UndoKeys = field(default_factory=UndoKeys)
-    """Keys that were left alone because their former lease has expired or was revoked."""
+    """Keys skipped because their former lease expired or was revoked."""
     reserved: UndoKeys = field(default_factory=UndoKeys)
-    """The coordinator's records, which are always left alone."""
+    """The coordinator's records, which are always skipped."""
     txns: int = 0
-    """The number of txns that were written. With one, the undo was atomic."""
+    """The number of txns written. If it is 1, the undo was atomic."""
     revision: int = 0
-    """The revision of the last of them; 0 if nothing was written."""
+    """The revision of the last txn; 0 if nothing was written."""
     is_restricted: bool = False
-    """True if the user may not read all keys. Whatever the revision did to the others is not undone. That is
-    a conflict, but etcd cannot report it, so there the undo may have been partial."""
+    """True if the user may not read all keys. Changes to unreadable keys are not undone. This is a conflict,
+    but etcd cannot report it, so with etcd the undo may have been partial."""
     ack: AckReport | None = None
     """The acknowledgements of the last txn."""
     first_revision: int = 0
-    """The revision of the first txn. To take the undo back, pass the one before it to `Client.undo_to`."""
+    """The revision of the first txn. To revert the undo, pass the preceding revision to `Client.undo_to`."""
     held: UndoKeys = field(default_factory=UndoKeys)
-    """Keys of locks, elections and registrations, which `Client.undo_to` has left to their holders."""
+    """Keys of locks, elections and registrations, which `Client.undo_to` left to their holders."""
     detached: UndoKeys = field(default_factory=UndoKeys)
-    """Those of `restored` and `deleted` that were taken off a running lease. If such a key is a lock or a
-    registration that was not recognized, its holder may not notice the loss."""
+    """The keys in `restored` and `deleted` that were detached from a live lease. If such a key is an
+    unrecognized lock or registration, its holder may not notice the loss."""
 
     @property
     def undone(self) -> int:
@@ -121,9 +121,9 @@ class UndoResult:
 
 
 class UndoConflict(RequestRefused):
-    """Only a part could be undone, so the undo has written nothing. `result` has the reasons: the keys in
+    """The undo would have been partial, so nothing was written. `result` gives the reasons: the keys in
     `changed`, `lease_ended` and `reserved`, or else `is_restricted`. Pass `skip_changed=True` to undo the
-    rest."""
+    remaining keys."""
 
     def __init__(self, revision: int, result: UndoResult) -> None:
         phrases = {
@@ -147,8 +147,8 @@ class UndoConflict(RequestRefused):
 
 
 class UndoIncomplete(OutcomeUnknown):
-    """An undo has failed after it had begun to write. `result` says what is done for certain, and `__cause__`
-    what has failed. Once that is put right, the same call finishes the job."""
+    """The undo failed after it started writing. `result` holds the confirmed progress, and `__cause__` is the
+    failure. Once the cause is fixed, repeating the call finishes the job."""
 
     retryable: ClassVar[bool] = True
 
@@ -161,7 +161,7 @@ class UndoIncomplete(OutcomeUnknown):
 
 
 class UndoPolicyUnmet(PolicyUnmet):
-    """An undo is complete, but its last txn has not met the ack policy. `result` says what it has done."""
+    """The undo completed, but its last txn did not meet the ack policy. `result` holds the outcome."""
 
     def __init__(self, cause: PolicyUnmet, result: UndoResult) -> None:
         super().__init__(cause.message, code=cause.code, endpoint=cause.endpoint, ack=cause.ack)
@@ -171,13 +171,13 @@ class UndoPolicyUnmet(PolicyUnmet):
 class _Write(NamedTuple):
     key: bytes
     before: KeyValue | None
-    """What the key was before the revision."""
+    """The key's state before the revision."""
     left_revision: int
-    """The `mod_revision` with which the revision left it; 0 if absent."""
+    """The key's `mod_revision` right after the revision; 0 if absent."""
     mod_revision: int
-    """What it must still have; 0 if it must be absent."""
+    """The `mod_revision` that the key must still have; 0 if it must be absent."""
     detaches: bool
-    """Whether it takes the key off its present lease."""
+    """Whether the write detaches the key from its current lease."""
 
     @property
     def size_bytes(self) -> int:
@@ -189,7 +189,7 @@ class _Write(NamedTuple):
 
 
 class Undo:
-    """One undo, of the revisions above `_after` and up to `_through`. See `Client.undo` and `undo_to`."""
+    """A single undo of the revisions in (`_after`, `_through`]. See `Client.undo` and `undo_to`."""
 
     def __init__(
         self,
@@ -201,8 +201,7 @@ class Undo:
         dry_run: bool,
         progress: UndoProgress | None,
     ) -> None:
-        """Prepare an undo. `has_login`: whether the client has a user or a certificate. If not, no
-        permissions apply."""
+        """Prepare an undo. Permissions apply only if the client has a user or certificate (`has_login`)."""
         self._reader = reader
         self._client = reader.client
         self._timeout_s = reader.timeout_s
@@ -214,17 +213,17 @@ class Undo:
         self._progress = progress or (lambda *_: None)
         self._is_restricted = False
         self._range: KeyRange | None = None
-        """The keys that return to a revision; None if one revision is reversed."""
+        """The key range to restore to a revision; None when reversing a single revision."""
         self._has_read_moves = False
         self._moved: set[bytes] | None = None
-        """The keys of that range that a txn may have moved; None if any may have been."""
+        """The keys in the range that a txn may have moved; None if unknown, so any key may have moved."""
         self._unrestorable = UndoKeys()
-        """The keys of the result's `lease_ended` that have not merely expired."""
+        """The keys in the result's `lease_ended` that did not simply expire."""
         self._has_values_to_remove = False
         """Whether a complete undo would delete or overwrite an existing key."""
         self._compared = 0
         self._total = 0
-        """How many keys the first pass has found to write."""
+        """The number of keys to write, according to the first pass."""
         self._result = UndoResult()
         self._unmet: PolicyUnmet | None = None
         """The error of the last txn. Members that acknowledge a txn have all earlier ones too."""
@@ -248,7 +247,7 @@ class Undo:
                 await self._write_all(ranges, writes)
         except ClientError as error:
             cause = self._compacted() if error.message == COMPACTED_TEXT else error
-            # An applied fault does not say whether the comparisons of its txn held.
+            # AppliedWithFault does not indicate whether the txn's comparisons held.
             if self._result.txns or isinstance(error, AppliedWithFault):
                 raise UndoIncomplete(cause, self._result) from cause
             if cause is error:
@@ -259,10 +258,10 @@ class Undo:
         return self._result
 
     async def _ranges_of_revision(self, prefix: bytes, user: str) -> Sequence[KeyRange]:
-        """Return where to look for the keys that the revision has changed."""
+        """Return the ranges to search for the keys that the revision changed."""
         ranges = [prefix_range(prefix)]
         try:
-            # The server checks the permission, and then refuses the revision before it reads anything.
+            # The server checks the permission and then rejects the revision before it reads anything.
             await self._client.range(*ranges[0], revision=LARGEST_INT64, timeout_s=self._timeout_s)
         except PermissionDenied:
             if prefix or not user:
@@ -276,13 +275,13 @@ class Undo:
             if error.message != FUTURE_REVISION_TEXT:
                 raise
         await self._newest_revision(ranges[0][0], at_least=self._through)
-        if self._through == 1:  # that of an empty store
+        if self._through == 1:  # the revision of an empty store
             return []
-        found = await self._narrowed(ranges)
+        subranges = await self._narrowed(ranges)
         if self._is_restricted and not self._skip_changed:
             if await has_unreadable_keys(self._calls, self._through, max(self._timeout_s, SCAN_TIMEOUT_S)):
                 raise UndoConflict(self._through, UndoResult(is_restricted=True))
-        return found
+        return subranges
 
     async def _newest_revision(self, key: bytes, *, at_least: int) -> int:
         newest = await self._reader.newest_revision(key)
@@ -303,7 +302,7 @@ class Undo:
         )
 
     async def _check(self, ranges: Sequence[KeyRange]) -> list[_Write] | None:
-        """Judge all keys. Return the writes if they fit into one txn. Raises UndoConflict."""
+        """Classify all keys. Return the writes if they fit in one txn. Raises UndoConflict."""
         self._result = UndoResult(is_restricted=self._is_restricted)
         first: list[_Write] = []
         async with aclosing(self._pages(ranges)) as pages:
@@ -312,7 +311,7 @@ class Undo:
                 self._record(page)
                 if self._has_login:
                     await self._check_permission(page)
-        self._refuse_conflict()
+        self._raise_on_conflict()
         self._total = self._result.undone
         return first if len(first) == self._total else None
 
@@ -339,17 +338,17 @@ class Undo:
         async with aclosing(self._pages(ranges)) as pages:
             async for page in pages:
                 await self._write(page)
-        self._refuse_conflict()
+        self._raise_on_conflict()
 
     async def _pages(self, ranges: Sequence[KeyRange]) -> AsyncGenerator[list[_Write], None]:
-        """Judge the keys, and yield the writes that they need, as many at a time as fit into a txn."""
+        """Classify the keys and yield the required writes, in pages that each fit in a txn."""
         page: list[_Write] = []
         size_bytes = 0
         for keys in ranges:
             runs = changed_keys(self._reader, keys, self._after, self._through, self._on_compared)
             async with aclosing(runs):
                 async for run in runs:
-                    for write in await self._judge(run):
+                    for write in await self._classify(run):
                         size_bytes += write.size_bytes
                         if page and (len(page) == TXN_OPERATIONS_MAX or size_bytes > _TXN_BYTES_MAX):
                             yield page
@@ -363,22 +362,22 @@ class Undo:
         if not self._total and not self._compared % SCAN_PAGE_KEYS:
             self._progress("checking", self._compared, 0)
 
-    async def _judge(self, run: Mapping[bytes, int]) -> list[_Write]:
+    async def _classify(self, run: Mapping[bytes, int]) -> list[_Write]:
         """Return the writes that a run of changed keys needs. Record the keys that need none."""
         result, writes = self._result, []
         keys = [key for key in run if not key.startswith(RESERVED_PREFIX)]
         for key in run:
             if key.startswith(RESERVED_PREFIX):
                 result.reserved._add(key)
-        befores, nows = await self._reader.read(keys, self._after), await self._reader.read(keys, 0)
-        rewritten = [key for key, now in nows.items() if run[key] not in (0, now.mod_revision)]
-        lefts = nows | await self._reader.read(rewritten, self._through)
+        before_kvs, current_kvs = await self._reader.read(keys, self._after), await self._reader.read(keys, 0)
+        rewritten = [key for key, now in current_kvs.items() if run[key] not in (0, now.mod_revision)]
+        after_kvs = current_kvs | await self._reader.read(rewritten, self._through)
         has_ended = {
             lease: await self._client.lease_status(lease, timeout_s=self._timeout_s) is None
-            for lease in {kv.lease for kv in befores.values() if kv.lease}
+            for lease in {kv.lease for kv in before_kvs.values() if kv.lease}
         }
         for key in keys:
-            before, now = befores.get(key), nows.get(key)
+            before, now = before_kvs.get(key), current_kvs.get(key)
             is_lease_gone = before is not None and has_ended.get(before.lease, False)
             if _content(now) == _content(before):
                 result.already_undone._add(key)
@@ -386,7 +385,7 @@ class Undo:
                 result.lease_ended._add(key)
             elif self._range and _is_left_to_holder(before, now, is_lease_gone=is_lease_gone):
                 result.held._add(key)
-            elif bool(now) != bool(run[key]) or _content(now) != _content(lefts.get(key)):
+            elif bool(now) != bool(run[key]) or _content(now) != _content(after_kvs.get(key)):
                 result.changed._add(key)
             else:
                 self._has_values_to_remove |= now is not None
@@ -399,18 +398,17 @@ class Undo:
         return writes
 
     async def _has_expired(self, key: bytes) -> bool:
-        """Return whether an absent key, whose former lease has ended, expired rather than being moved by a
-        txn."""
+        """Return whether an absent key whose former lease ended did expire, rather than being moved."""
         if self._range and not self._has_read_moves:
             self._moved = await moved_keys(self._reader, self._range, self._after, self._through)
             self._has_read_moves = True
         return self._moved is not None and key not in self._moved
 
     async def _write(self, writes: Sequence[_Write]) -> None:
-        """Write one page. Judge it again after a race, and split it if the server's limits are lower."""
+        """Write one page. Reclassify it after a lost race, and split it if it exceeds a server limit."""
         attempts = 0
         while writes:
-            self._refuse_conflict()
+            self._raise_on_conflict()
             try:
                 if await self._commit(writes):
                     return
@@ -421,15 +419,17 @@ class Undo:
                     continue
                 if error.message != LEASE_NOT_FOUND_TEXT:
                     raise
-            rest = [each for write in writes for each in await self._judge({write.key: write.left_revision})]
-            attempts += len(rest) == len(writes)
+            remaining = [
+                each for write in writes for each in await self._classify({write.key: write.left_revision})
+            ]
+            attempts += len(remaining) == len(writes)
             if attempts == _ATTEMPTS_MAX:
                 raise Unavailable("another client keeps writing these keys", code="ABORTED", is_write=True)
-            writes = rest
-        self._refuse_conflict()
+            writes = remaining
+        self._raise_on_conflict()
 
     async def _commit(self, writes: Sequence[_Write]) -> bool:
-        """Send a txn. Return False if one of its keys has changed since it was judged."""
+        """Send a txn. Return False if one of its keys has changed since it was classified."""
         txn = Txn(
             tuple(Compare("MOD", write.key, "=", write.mod_revision) for write in writes),
             tuple(write.operation for write in writes),
@@ -453,7 +453,7 @@ class Undo:
         return True
 
     async def _has_succeeded(self, writes: Sequence[_Write], error: PolicyUnmet) -> bool:
-        """Return whether the comparisons of a txn held, which `error` does not say. Raise it if the keys
+        """Return whether a txn's comparisons held, which `error` does not indicate. Raise `error` if the keys
         cannot be read at its revision."""
         if revision := error.revision:
             with suppress(ClientError):
@@ -470,16 +470,17 @@ class Undo:
             if write.detaches:
                 self._result.detached._add(write.key)
 
-    def _refuse_conflict(self) -> None:
-        found = UndoResult(changed=self._result.changed, is_restricted=self._is_restricted)
+    def _raise_on_conflict(self) -> None:
+        conflicts = UndoResult(changed=self._result.changed, is_restricted=self._is_restricted)
         if self._has_values_to_remove:
-            found.lease_ended = self._unrestorable
-        if not self._range or self._range[0].startswith(RESERVED_PREFIX):  # else spared, as by a range delete
-            found.reserved = self._result.reserved
+            conflicts.lease_ended = self._unrestorable
+        # Other ranges silently skip the reserved keys, as a range delete does.
+        if not self._range or self._range[0].startswith(RESERVED_PREFIX):
+            conflicts.reserved = self._result.reserved
         if not self._skip_changed and (
-            found.changed.count or found.lease_ended.count or found.reserved.count
+            conflicts.changed.count or conflicts.lease_ended.count or conflicts.reserved.count
         ):
-            raise UndoConflict(self._through, found)
+            raise UndoConflict(self._through, conflicts)
 
 
 def _check_revision(revision: int) -> None:
@@ -490,8 +491,8 @@ def _check_revision(revision: int) -> None:
 
 
 def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None, *, is_lease_gone: bool) -> bool:
-    """Return whether a return to `before` would take a key from its holder, or revive a released lock. A key
-    is not its holder's if that has overwritten ordinary data, which would otherwise still be there."""
+    """Return whether restoring `before` would take a key from its holder or revive a released lock. A holder
+    has no claim to a key if it overwrote ordinary data that would otherwise still exist."""
     if now is None:
         return before is not None and is_released_by_delete(before)
     was_ordinary = before is not None and not is_held(before) and not is_lease_gone
@@ -499,7 +500,7 @@ def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None, *, is_leas
 
 
 def _detaches(before: KeyValue | None, now: KeyValue | None) -> bool:
-    """Return whether a return to `before` would take a key off its lease."""
+    """Return whether restoring `before` would detach a key from its lease."""
     return now is not None and now.lease not in (0, before.lease if before else 0)
 
 
@@ -511,7 +512,7 @@ def is_held(kv: KeyValue) -> bool:
     """Return whether this is the key of a lock, an election or a registration, which has a live holder.
 
     A holder notices only at its next renewal that its key is gone, if at all. The store does not record
-    whether anybody renews a lease, so these keys are told from keys with a TTL by their names and lease ids.
+    whether a lease is being renewed, so these keys are distinguished from TTL keys by name and lease id.
     """
     return bool(kv.lease) and (
         _is_lock(kv)
@@ -522,8 +523,8 @@ def is_held(kv: KeyValue) -> bool:
 
 
 def is_released_by_delete(kv: KeyValue) -> bool:
-    """Return whether this is a lock of one of etcd's clients, which delete the key and keep the lease.
-    If the key were restored, nobody would release it again."""
+    """Return whether this lock key belongs to an etcd client, which releases it by deleting the key and
+    keeping the lease. If the key were restored, it would never be released again."""
     return _is_lock(kv) and kv.lease not in LOCK_LEASES
 
 

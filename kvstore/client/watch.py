@@ -1,4 +1,4 @@
-"""Watches: every change exactly once and in order, across failures of members and connections.
+"""Watches that deliver every change exactly once and in order, across member and connection failures.
 
 A watch tracks the next revision that it needs. When its member or its connection fails, it resumes from that
 revision at another member.
@@ -21,7 +21,7 @@ from kvstore.client.results import KeyValue, key_value_from
 from kvstore.pb import kv_pb2, rpc_pb2
 
 PROGRESS_ID: Final = -1
-"""The watch id in the response to a progress request. It stands for all watches of the stream."""
+"""The watch id in the response to a progress request. It covers all watches on the stream."""
 
 PROGRESS_S: Final = 1.0
 """The interval between progress requests while a watch is stale. Not every server answers each one, and etcd
@@ -36,12 +36,12 @@ class WatchEvent:
     """A change to one key, or a notice that the watch has become stale or current."""
 
     kind: Literal["PUT", "DELETE", "STALE", "CURRENT"]
-    """STALE and CURRENT come only with `tell_stale`. STALE: changes may be missing from now on, because the
-    member is unreachable or has no quorum. CURRENT: all changes that were acknowledged meanwhile have been
-    delivered."""
+    """STALE and CURRENT occur only with `tell_stale`. STALE means that further changes may be missing because
+    the member is unreachable or has no quorum. CURRENT means that all changes acknowledged in the meantime
+    have been delivered."""
     kv: KeyValue
-    """After a delete, only `key` and `mod_revision` are set. For STALE and CURRENT only `mod_revision` is:
-    the revision up to which all changes were delivered."""
+    """For DELETE, only `key` and `mod_revision` are set. For STALE and CURRENT, only `mod_revision` is set,
+    to the revision up to which all changes were delivered."""
     prev_kv: KeyValue | None
     """The previous version of the key, if it was requested, existed, and is not compacted."""
     has_more: bool
@@ -65,7 +65,7 @@ class HistoryCompacted(RequestRefused):
         self.compact_revision = compact_revision
         """The oldest revision from which a watch can start."""
         self.reason = reason
-        """Why the server cannot send the changes, if it is not a compaction."""
+        """The server's reason for not sending the changes, if other than compaction."""
 
 
 async def watch(
@@ -86,7 +86,7 @@ async def watch(
         start_revision=start_revision,
         prev_kv=prev_kv,
         fragment=True,
-        progress_notify=True,  # so that after a long silence the next revision is not compacted
+        progress_notify=True,  # keeps the resume revision from being compacted while idle
     )
     events: list[WatchEvent] = []
     gap = _Gap(wanted)
@@ -131,8 +131,8 @@ class _Gap:
     """The period from the failure of a stream until the next stream has caught up."""
 
     def __init__(self, wanted: rpc_pb2.WatchCreateRequest) -> None:
-        """Start without a gap. `wanted`: the watch's request, whose `start_revision` the caller advances. The
-        user is permitted to read its first key."""
+        """Start without a gap. `wanted` is the watch request, whose `start_revision` the caller advances. The
+        user has permission to read its first key."""
         self._wanted = wanted
         self._key = wanted.key or b"\0"
         self.is_open = False
@@ -141,17 +141,17 @@ class _Gap:
 
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
         """While there is a gap, send progress requests. Before each, a linearizable read finds the latest
-        acknowledged revision, and shows that the member has a majority.
+        acknowledged revision and confirms that the member has a majority.
 
         From 3.5.22 on, etcd ignores progress requests while the watch starts after the store's revision. Such
-        a watch has missed nothing, but `watch` can report that only when a response arrives. So this also
+        a watch has missed nothing, but `watch` can report that only when a response arrives. This method also
         creates and cancels a second watch, which the server always answers.
         """
         read, was_ignored = rpc_pb2.RangeRequest(key=self._key, count_only=True), False
         while self.is_open:
             with suppress(ClientError):
-                found = await connection.call(wire.RANGE, read, Deadline(PROGRESS_S), wire.REQUIRE_LEADER)
-                self._needed = found.header.revision
+                response = await connection.call(wire.RANGE, read, Deadline(PROGRESS_S), wire.REQUIRE_LEADER)
+                self._needed = response.header.revision
                 yield rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
                 if was_ignored and 0 < self._needed < self._wanted.start_revision:
                     yield rpc_pb2.WatchRequest(create_request={"key": self._key, "watch_id": PROBE_ID})

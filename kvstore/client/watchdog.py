@@ -1,13 +1,13 @@
 """Moves calls away from a member that hangs, is cut off from the client or its peers, or is far behind.
 
-Silence alone does not show that. A write may wait for an election, a thin link or the ack policy, and
-retrying it elsewhere would only add load. So the rule is: *calls leave a connection only if it fails a probe
-that another connection passes*. A probe is a linearizable read without data. Without a majority, no probe
-passes, and calls end with the error of their own member.
+Silence alone is not evidence of failure. A write may be waiting for an election, a slow link or the ack
+policy, and retrying it elsewhere would only add load. The rule is: *calls leave a connection only if it fails
+a probe that another connection passes*. A probe is a linearizable read without data. Without a majority, no
+probe passes, and calls fail with their own member's error.
 
-The other connections are those to the other endpoints, and new ones to the same endpoint: its name or load
-balancer may lead to several members, or only the old connection may be dead. A new one that passes replaces
-the old one. Each method says what then becomes of its calls in flight (`connection.OnFailover`).
+The alternatives are the connections to other endpoints, and new connections to the same endpoint: its name or
+load balancer may lead to several members, or only the old connection may be dead. A new connection that
+passes replaces the old one. Each method sets how its in-flight calls are handled (`connection.OnFailover`).
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from kvstore.client.connection import Connection, Deadline
 from ngrpc.sockets.racing import first_success
 
 SILENCE_S: Final = 0.5
-"""A connection is probed if calls wait on it, and none was answered for this long."""
+"""The time without a response after which a connection with pending calls is probed."""
 IDLE_S: Final = 2.0
-"""The same if it has only open watches, whose silence is normal."""
+"""The same threshold for a connection with only open watches, where silence is normal."""
 PROBE_INTERVAL_S: Final = 0.2
-"""The time until a failed probe is repeated, and until one more connection is tried."""
+"""The delay before repeating a failed probe, and before trying another connection."""
 REDIALS: Final = 4
-"""How many new connections a round tries if there is no other endpoint. Otherwise it tries one. Each keeps to
-one address of the name: a member that does not serve is idle, and would win every race between them."""
+"""The number of new connections per round if there is no other endpoint; otherwise one is tried. Each dials a
+single address of the host, because a member that is not serving is idle and would win every race."""
 ROUNDS: Final = 3
-"""The rounds of probes in a check. Each begins anew, in case a network is back. But those in flight go on: on
-an overloaded machine, none might finish within one round."""
+"""The number of probe rounds per check. Each round starts new probes in case the network has recovered.
+Earlier probes keep running: on an overloaded machine, none might finish within one round."""
 DOWNLOAD_BYTES_MIN: Final = 2048
-"""More than the responses to the probes of one check. A connection that receives so much is only busy."""
+"""More than the probe responses of one check. A connection that receives this much is merely busy."""
 UPLOAD_BYTES_MIN: Final = 4096
-"""Requests of this total size may delay a probe on a thin link."""
+"""Requests of this total size may delay a probe on a slow link."""
 UPLOAD_BYTES_PER_S_MIN: Final = 32 * 1024
-"""A slower upload is taken for a dead connection, once."""
+"""The upload rate below which a connection is presumed dead, but only once."""
 
 
 class Watchdog:
-    """Checks one connection, for as long as that has calls in flight."""
+    """A health checker for one connection, active while the connection has calls in flight."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Watchdog:
         prefer: Callable[[Connection], None],
     ) -> None:
         """Attach to `connection`. `timeout_s` is the client's connect timeout. `ranked` returns all its
-        connections, the best first, and `prefer` sends further calls to one of them."""
+        connections, best first, and `prefer` routes future calls to one of them."""
         self._connection = connection
         self._timeout_s = timeout_s
         self._ranked = ranked
@@ -68,7 +68,7 @@ class Watchdog:
             self._task = asyncio.create_task(self._run())
 
     def cancel(self) -> list[asyncio.Task[None]]:
-        """Stop for good. Return the tasks to wait for."""
+        """Stop permanently and return the tasks to wait for."""
         self._connection.on_call = lambda: None
         return [self._task] if self._task is not None and self._task.cancel() else []
 
@@ -89,7 +89,7 @@ class Watchdog:
                 connection.is_suspect = False
 
     async def _check(self, dialled: AsyncExitStack) -> None:
-        """Find a connection that serves, and move the calls there unless the watched one serves too."""
+        """Find a serving connection and move the calls to it, unless the watched connection also serves."""
         connection = self._connection
         answers, received_bytes = connection.answers, connection.received_bytes
 
@@ -99,17 +99,17 @@ class Watchdog:
                 or connection.received_bytes - received_bytes >= DOWNLOAD_BYTES_MIN
             )
 
-        found = await self._find_serving(dialled)
-        # A last chance: after an election, the members begin to serve one after the other.
-        if found is None or found is connection or await connection.serves(self._timeout_s / 4):
+        serving = await self._find_serving(dialled)
+        # One last chance: after an election, the members do not all resume serving at the same time.
+        if serving is None or serving is connection or await connection.serves(self._timeout_s / 4):
             return
         if is_working() or await self._is_behind_upload(dialled) or is_working():
             return
         self._answers_at_failover = answers
-        if found.endpoint == connection.endpoint:
-            connection.take_channel_of(found)
+        if serving.endpoint == connection.endpoint:
+            connection.take_channel_of(serving)
         else:
-            self._prefer(found)
+            self._prefer(serving)
             connection.abandon()
 
     async def _find_serving(self, dialled: AsyncExitStack) -> Connection | None:
@@ -119,7 +119,7 @@ class Watchdog:
         async def probe(connection: Connection | None, repeat_until: Deadline) -> Connection:
             connection = connection or self._redial(dialled, races_addresses=False)
             while not await connection.serves(ROUNDS * round_s):
-                await asyncio.sleep(PROBE_INTERVAL_S)  # nothing announces a leader
+                await asyncio.sleep(PROBE_INTERVAL_S)  # poll: a new leader is not announced
                 if not repeat_until.left_s:
                     raise TimeoutError
             return connection
@@ -145,7 +145,7 @@ class Watchdog:
         if not await fresh.serves(self._timeout_s):
             return False
         if connection.answers == self._answers_at_failover:
-            return True  # an upload that always started over would never end
+            return True  # an upload that always started over would never finish
         silent_s = asyncio.get_running_loop().time() - self._silent_since_s
         is_overdue = silent_s > connection.request_bytes / UPLOAD_BYTES_PER_S_MIN
         return fresh.member_id == connection.member_id and not is_overdue
