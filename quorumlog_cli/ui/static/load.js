@@ -38,6 +38,7 @@ function verdictWords({ verdict, calls, reads, writes, detail }) {
 /** Show `meanwhile` in place of the verdict until the server has answered. */
 async function ask(route, body, meanwhile) {
   notice = meanwhile;
+  if (notice) fill("verdict", ...notice());
   notice = await call(route, body).then(
     () => null,
     (error) => () => [urgent(error.message)],

@@ -40,6 +40,10 @@ def peer_routes(cluster, machine):
     return routes + [route[::-1] for route in routes]
 
 
+def report_as_slow(machine, monkeypatch):
+    monkeypatch.setattr(type(machine.node), "is_slow", property(lambda node: node is machine.node))
+
+
 async def puts(cluster, client, seconds):
     """Put a key about once a second, and return the round trips of each put."""
     both = [
@@ -108,7 +112,7 @@ async def test_no_call_goes_to_or_waits_for_a_first_member_that(cluster, fault, 
         elif fault == "is cut off":
             cluster.world.network.cut(peer_routes(cluster, near))
         elif fault == "is slow":
-            monkeypatch.setattr(context, "is_slow", lambda replica: replica is near.node)
+            report_as_slow(near, monkeypatch)
         else:
             cluster.place_clients_at(far)
         assert set(await puts(cluster, client, RETURN_S)) == {2}
@@ -127,7 +131,7 @@ async def test_a_client_returns_to_a_member_that_was_slow_and_has_kept_its_watch
     async with client_of(cluster, machines) as client:
         watching = asyncio.create_task(watch())
         with monkeypatch.context() as patch:
-            patch.setattr(context, "is_slow", lambda replica: replica is near.node)
+            report_as_slow(near, patch)
             assert (await puts(cluster, client, 3))[-1] == 2
         assert (await puts(cluster, client, RETURN_S))[-1] == 1
     assert await watching
