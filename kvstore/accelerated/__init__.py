@@ -1,12 +1,12 @@
-"""The store's compiled code. It is optional, and never changes a result: the Python code defines those.
+"""Optional compiled code for the store. It never changes a result: the Python code is the reference.
 
     _apply.pyx        applies small commands, answers small reads, and encodes messages (`Routines`)
     _known_keys.pyx   the index of live keys (kvstore.mvcc.known_keys)
     _gather.pyx       reads large values in bulk (kvstore.snapshots.source)
     _sweep.pyx        finds superseded versions (kvstore.mvcc.compaction, kvstore.mvcc.predecessors)
 
-Commands reach it only through `apply`. A new kind of command needs no change here. A change to what a put,
-delete or txn does must be made in _apply.pyx too: tests/kvstore/mvcc/test_compiled_requests.py checks that.
+Commands enter only through `apply`. A new kind of command needs no change here. A change to what a put,
+delete or txn does must be mirrored in _apply.pyx; tests/kvstore/mvcc/test_compiled_requests.py checks that.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _SINGLE_WRITES = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKi
 
 
 class Routines(Protocol):
-    """The functions of _apply.pyx, for the type checker. Their documentation is there."""
+    """Type stubs for the functions in _apply.pyx, where they are documented."""
 
     def write(self, overlay: object, command: bytes, wants_response: bool) -> bytes | Revision | None: ...
     def writes(
@@ -44,7 +44,7 @@ class Routines(Protocol):
     def read(self, db: object, known_keys: object, pending: Records, request: bytes) -> bytes | None: ...
     def keys_of(self, command: bytes) -> list[bytes]: ...
     def check_write(self, kind: int, request: bytes, ops_max: int, reserved: bytes) -> bool | None:
-        """Return whether a write that may join a batch is plain; None for any other request."""
+        """Return whether a batchable write is plain; None for any other request."""
 
     def fill_batch(self, batch: object, records: Records, known_keys: object) -> int: ...
     def changes(
@@ -67,8 +67,8 @@ class Routines(Protocol):
 def apply(overlay: object, command: Command) -> Result | None:
     """Apply a command to a kvstore.mvcc.view.Overlay, as its handler in kvstore.interpreter would.
 
-    Return None, with nothing changed, unless it changes only single keys, reads little, and raises no error.
-    If nobody awaits the command, revisions may take the place of its responses.
+    Only commands that change single keys, read little and raise no error are handled. For any other, return
+    None and change nothing. If the command is not awaited, revisions may replace its responses.
     """
     data = command.data
     if routines is None or not data:

@@ -1,9 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False
-"""Requests that change single keys and read few, compiled. They do to an Overlay what kvstore.mvcc.txn does.
+"""Compiled single-key writes and small reads. Their effect on an Overlay matches kvstore.mvcc.txn.
 
-A request is taken only if it is understood to its last byte, is small, and succeeds. Any other changes nothing,
-and is one for kvstore.mvcc.txn. Nor does a command that raises ValueDamaged change anything. kvstore.mvcc.keys
-describes the records.
+A request is handled only if it parses completely, is small, and succeeds. Any other request changes nothing
+and falls back to kvstore.mvcc.txn. A command that raises ValueDamaged also changes nothing. See
+kvstore.mvcc.keys for the record layout.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem
@@ -14,13 +14,13 @@ from libc.string cimport memcmp, memcpy, memset
 
 from kvstore.storage.damage import ValueDamaged
 
-VERSION = 15  # raise it when a function here takes or does something else (kvstore.accelerated)
+VERSION = 15  # bump when a function's signature or behaviour changes (kvstore.accelerated)
 
 cdef enum:
     REVISION_BYTES = 16
     EVENT_HEAD_BYTES = 5
     HEADER_BYTES = 32
-    CREATE_AT = 0  # the numbers in a header
+    CREATE_AT = 0  # field offsets in a header
     MOD_AT = 8
     VERSION_AT = 16
     LEASE_AT = 24
@@ -33,7 +33,7 @@ cdef enum:
     NOT_FOUND = 2  # kvstore.results
     READ_BYTES_MAX = 262144  # keys and values in one response
 
-cdef object _new_tuple = tuple.__new__  # makes a named tuple without a call of Python code
+cdef object _new_tuple = tuple.__new__  # creates a named tuple without running Python code
 cdef bytes INDEX_PUT = b""
 cdef bytes INDEX_TOMBSTONE = b"\x01"
 
@@ -45,7 +45,7 @@ include "_ranges.pxi"
 # Records ----------------------------------------------------------------------------------------------------
 
 cdef inline void _pack(uint8_t* at, uint64_t number) noexcept:
-    """Write a number with its highest byte first."""
+    """Write a 64-bit number in big-endian order."""
     cdef int i
     for i in range(8):
         at[i] = <uint8_t>(number >> (56 - 8 * i))
@@ -60,7 +60,7 @@ cdef inline int64_t _unpack(const uint8_t* at) noexcept:
 
 
 cdef inline int64_t _header_number(bytes stored, int at) noexcept:
-    """Return a number of a key's header; 0 if there is no such key."""
+    """Return a numeric field of a key's header; 0 if the key does not exist."""
     return 0 if stored is None else _unpack(<uint8_t*>PyBytes_AS_STRING(stored) + at)
 
 
@@ -74,7 +74,7 @@ cdef bytes _latest(Text key):
 
 
 cdef bytes _index(Text key, const uint8_t* at):
-    """Return the key of a `k` record: zero bytes are escaped."""
+    """Return the key of a `k` record, with zero bytes escaped."""
     cdef Py_ssize_t zeros = 0, i
     for i in range(key.size):
         zeros += key.data[i] == 0
@@ -94,7 +94,7 @@ cdef bytes _index(Text key, const uint8_t* at):
 
 
 cdef bytes _event(Text key, bytes stored):
-    """Return an `r` record: of a put if something is stored, else of a delete."""
+    """Return the `r` record for a put, or for a delete if `stored` is None."""
     cdef Py_ssize_t size = 0 if stored is None else PyBytes_GET_SIZE(stored)
     cdef bytes record = PyBytes_FromStringAndSize(NULL, EVENT_HEAD_BYTES + key.size + size)
     cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(record)
@@ -120,19 +120,19 @@ cdef bytes _leased(int64_t lease, bytes key):
 # The state --------------------------------------------------------------------------------------------------
 
 cdef class Group:
-    """Requests that read a state, and change its Overlay. Their changes are in that at once, unless they are
-    staged; `leave` completes them."""
+    """A group of requests that read a state and change its Overlay. Unless staged, changes reach the overlay
+    immediately; `leave` finalizes them."""
 
     cdef object overlay
     cdef object db
-    cdef object known_keys  # None: only the overlay knows what is stored
+    cdef object known_keys  # if None, lookups must use the overlay
     cdef bint has_index
     cdef dict pending
     cdef dict below  # the overlay's changes, while `pending` holds staged ones
     cdef list _changed_keys
     cdef dict previous
-    cdef uint64_t revision  # before the present request
-    cdef uint64_t sub  # how many changes that has made
+    cdef uint64_t revision  # before the current request
+    cdef uint64_t sub  # the number of changes made by the current request
     cdef Py_ssize_t value_bytes, read_bytes
 
     cdef int use(self, db, known_keys, dict pending) except -1:
@@ -150,7 +150,7 @@ cdef class Group:
         return found if found is not NULL or self.below is None else PyDict_GetItem(self.below, record)
 
     cdef list changed_keys(self):
-        """Return the `c` records that have pending changes, some perhaps twice."""
+        """Return the `c` records that have pending changes, possibly with duplicates."""
         cdef bytes record
         cdef dict changes
         if self._changed_keys is None:
@@ -160,7 +160,7 @@ cdef class Group:
         return self._changed_keys
 
     cdef bytes get(self, bytes record):
-        """Return what is stored in a `c` record or that of a lease, or None."""
+        """Return the stored value of a `c` record or lease record, or None."""
         cdef PyObject* found = self._changed(record)
         if found is not NULL:
             return <bytes>found
@@ -177,7 +177,7 @@ cdef class Group:
         return self.get_or_head(record)
 
     cdef bytes get_or_head(self, bytes record):
-        """Like `get`, but a command gets only the header of a damaged value, and `previous` is dropped."""
+        """Like `get`, but in a command, return only the header of a damaged value and drop `previous`."""
         try:
             return self.get(record)
         except ValueDamaged:
@@ -187,12 +187,12 @@ cdef class Group:
             return self.overlay.head(record)
 
     cdef bint charge(self, Py_ssize_t size) noexcept:
-        """Count a part of the response. Return whether that is still small."""
+        """Add `size` to the response size. Return whether the response is still within the limit."""
         self.read_bytes += size
         return self.read_bytes <= READ_BYTES_MAX
 
     cdef int change(self, Text key, bytes latest, bytes stored, bytes replaced) except -1:
-        """Store a value with its header, or delete a key, and note that event."""
+        """Store a value with its header, or delete a key, and record the event."""
         cdef bytes at = PyBytes_FromStringAndSize(NULL, 1 + REVISION_BYTES)
         cdef uint8_t* out = <uint8_t*>PyBytes_AS_STRING(at)
         out[0] = 114  # r
@@ -240,7 +240,7 @@ cdef Group _group_of(overlay):
 # Requests ---------------------------------------------------------------------------------------------------
 
 cdef bytes _change_key(Group group, Op* op):
-    """Apply a put or delete. Return at least the header of the version before it, or None."""
+    """Apply a put or delete. Return at least the header of the previous version, or None."""
     cdef bytes key, stored = None, latest = _latest(op.key)
     cdef bytes old
     if op.wants_previous:
@@ -273,7 +273,7 @@ cdef bytes _change_key(Group group, Op* op):
 
 
 cdef bytes _run_op(Group group, Op* op):
-    """Carry out an op, and return its response; None if it would fail, or is too large."""
+    """Execute an op and return its response, or None if it would fail or is too large."""
     cdef bytes old, fields = b""
     if op.kind == RANGE:
         fields = _range(group, op)
@@ -291,7 +291,7 @@ cdef bytes _run_op(Group group, Op* op):
 
 
 cdef bint _holds(Compare* compare, bytes stored) noexcept:
-    """Whether a comparison is true of what is stored under its key, None if nothing is."""
+    """Whether a comparison holds for `stored`, which is None for a missing key."""
     cdef int64_t difference = 0, found, wanted
     cdef const uint8_t* header = NULL
     cdef Text value
@@ -361,7 +361,7 @@ cdef bytes _run_txn(Group group, Txn* txn):
 
 
 cdef bytes _run_plain_txn(Group group, Txn* txn):
-    """Carry out a plain txn. Return a byte that says whether the comparisons were true, and one for each op."""
+    """Execute a plain txn. Return one byte for the comparison result, followed by one byte per op."""
     cdef uint8_t outcome[OPS_MAX + 1]
     cdef Op* op
     cdef int i
@@ -376,7 +376,7 @@ cdef bytes _run_plain_txn(Group group, Txn* txn):
 
 
 cdef object _write(Group group, Text command, bint wants_response):
-    """Apply a command of one of the first three kinds, with staged changes. See `write` for the result."""
+    """Apply a put, delete or txn command with staged changes. See `write` for the result."""
     cdef Txn txn
     cdef Op* op = txn.success.ops
     cdef bytes response
@@ -398,10 +398,10 @@ cdef object _write(Group group, Text command, bint wants_response):
     return response if wants_response else group.revision
 
 
-# What Python calls ------------------------------------------------------------------------------------------
+# Python entry points ----------------------------------------------------------------------------------------
 
 def read(db, known_keys, dict pending not None, bytes request not None):
-    """See kvstore.state.State.range_nowait. `pending`: the changes that are not in `db` yet."""
+    """See kvstore.state.State.range_nowait. `pending` holds the changes not yet written to `db`."""
     cdef Op op
     if not _read_request(RANGE, _text(request), &op) or (op.value.size and len(pending) > PENDING_MAX):
         return None
@@ -411,8 +411,8 @@ def read(db, known_keys, dict pending not None, bytes request not None):
 
 
 def write(overlay, bytes command not None, bint wants_response):
-    """Apply a put, delete or txn. Return its serialized response, or the revision if that is all that a put
-    returns or no response is wanted. Return None if it is not taken: then nothing has changed."""
+    """Apply a put, delete or txn and return its serialized response, or just the revision if no response is
+    wanted or a put has nothing else to report. Return None, changing nothing, if it is not handled."""
     cdef Group group = _group_of(overlay)
     group.stage()
     result = _write(group, _text(command), wants_response)
@@ -422,10 +422,10 @@ def write(overlay, bytes command not None, bint wants_response):
 
 
 def writes(overlay, bytes command not None, bint wants_responses):
-    """Apply the commands that are in `command`, behind its first byte, and return what `write` does for each,
-    a response together with the kind of its command.
+    """Apply the commands batched after the first byte of `command`. Return the result of `write` for each,
+    pairing a serialized response with its command kind.
 
-    Returns None if one of them is not taken: then nothing has changed."""
+    Return None, changing nothing, if any command is not handled."""
     cdef Text rest = _text(command, 1)
     cdef Field field
     cdef list results = []
@@ -441,8 +441,8 @@ def writes(overlay, bytes command not None, bint wants_responses):
 
 
 def puts(overlay, bytes command not None):
-    """Apply the puts that are in `command`, behind its first byte, each with a revision of its own. Returns
-    that of the first. Returns None if there is none, or if one is not plain: then nothing has changed."""
+    """Apply the puts batched after the first byte of `command`, each in its own revision, and return the
+    first revision. Return None, changing nothing, if the batch is empty or any put is not plain."""
     cdef Text body = _text(command, 1), rest = body
     cdef Field field
     cdef Op op
@@ -462,9 +462,8 @@ def puts(overlay, bytes command not None):
 
 
 def txns(overlay, bytes command not None, type outcome):
-    """Apply the txns that are in `command`, behind its first byte, each with a revision of its own. Returns the
-    named tuple `outcome` for each (kvstore.results.PlainOutcome). Returns None if one of them is not a plain
-    one: then nothing has changed."""
+    """Apply the txns batched after the first byte of `command`, each in its own revision. Return an `outcome`
+    tuple (kvstore.results.PlainOutcome) for each. Return None, changing nothing, if any txn is not plain."""
     cdef Text body = _text(command, 1), rest = body
     cdef Field field
     cdef Txn txn
@@ -476,7 +475,7 @@ def txns(overlay, bytes command not None, type outcome):
         for i in range(txn.compare_count):
             needs_values |= txn.compares[i].target == 3
     cdef Group group = _group_of(overlay)
-    if needs_values:  # one of them may be damaged
+    if needs_values:  # a value may be damaged
         group.stage()
     cdef list outcomes = []
     while _next_request(&body, &field):
@@ -488,13 +487,13 @@ def txns(overlay, bytes command not None, type outcome):
 
 
 cdef inline bint _next_request(Text* rest, Field* field) noexcept:
-    """Take a request from the beginning of a batch."""
+    """Consume the next request of a batch."""
     return rest.size > 0 and _field(rest, field) and field.kind == BYTES and field.number == 1
 
 
 def keys_of(bytes command not None):
-    """Return the keys of the puts, deletes and txns in a command, as far as they are understood here. Of a txn,
-    only the branch for success counts."""
+    """Return the keys of the puts, deletes and txns in a command, as far as this module can parse them. For a
+    txn, only the success branch counts."""
     cdef list keys = []
     cdef Field field
     if not command:
@@ -559,7 +558,7 @@ def fill_batch(batch, dict records, known_keys):
         family = PyBytes_AS_STRING(record)[0]
         if record_write is not None and (family == 99 or (family == 109 and record.startswith(b"mlease"))):  # c, m
             if not record_write(record, value):
-                continue  # it has come and gone within this batch
+                continue  # created and deleted within this batch
         size += len(record)
         if value is None:
             batch.delete(record)
@@ -578,9 +577,9 @@ cdef bint _is_ascii(const uint8_t* data, Py_ssize_t size) noexcept:
 
 
 def changes(dict records, bytes prefix, tuple ignored, type change, bint as_text):
-    """Return key, value and revision of each change among `records` whose key begins with `prefix`, and with none
-    of the prefixes `ignored`, as the named tuple `change`. The value is None if the key was deleted. `as_text`:
-    return keys as texts, and leave out those that are not ASCII."""
+    """Return a `change` tuple (key, value, revision) for each change in `records` whose key starts with
+    `prefix` but with none of the `ignored` prefixes. The value is None for a deleted key. With `as_text`,
+    return keys as str and omit non-ASCII keys."""
     cdef list found = []
     cdef const uint8_t* data
     cdef Py_ssize_t size, key_size, prefix_size = PyBytes_GET_SIZE(prefix)

@@ -1,4 +1,4 @@
-# Part of _apply.pyx: writes messages without protobuf's objects.
+# Included by _apply.pyx. Encodes messages without creating protobuf objects.
 
 cdef inline Py_ssize_t _varint_size(uint64_t value) noexcept:
     cdef Py_ssize_t size = 1
@@ -9,7 +9,7 @@ cdef inline Py_ssize_t _varint_size(uint64_t value) noexcept:
 
 
 cdef inline Py_ssize_t _field_size(Py_ssize_t size) noexcept:
-    """Return the size of a field with so many bytes."""
+    """Return the encoded size of a field with a payload of `size` bytes."""
     return 1 + _varint_size(size) + size
 
 
@@ -23,7 +23,7 @@ cdef inline uint8_t* _write_varint(uint8_t* out, uint64_t value) noexcept:
 
 
 cdef inline uint8_t* _begin_field(uint8_t* out, int number, Py_ssize_t size) noexcept:
-    """Write what comes before the bytes of a field."""
+    """Write a field's tag and length."""
     out[0] = <uint8_t>(number << 3 | BYTES)
     return _write_varint(out + 1, size)
 
@@ -35,7 +35,7 @@ cdef inline uint8_t* _write_field(uint8_t* out, int number, const void* data, Py
 
 
 cdef inline Py_ssize_t _number_size(uint64_t value) noexcept:
-    """Return the size of a numeric field, which is left out if it is 0."""
+    """Return the size of a numeric field, which is omitted if it is 0."""
     return 1 + _varint_size(value) if value else 0
 
 
@@ -64,7 +64,7 @@ cdef bytes _header_field(uint64_t revision):
 
 
 cdef bytes _key_value_field(int number, Text key, Text stored):
-    """Return a KeyValue. `stored`: the header, and as much of the value as is wanted."""
+    """Encode a KeyValue field. `stored` is the header followed by as much of the value as is needed."""
     if stored.size < HEADER_BYTES:
         raise ValueError("a stored version has no header")
     cdef Py_ssize_t at, value_size = stored.size - HEADER_BYTES
@@ -89,7 +89,7 @@ def encode_items(list items):
 
 
 def encode_put_event(bytes key not None, bytes event not None, bytes previous):
-    """Return the `events` of a WatchResponse for the `r` record of a put. `previous`: a stored version, or None."""
+    """Encode WatchResponse `events` from a put's `r` record. `previous` is a stored version or None."""
     if len(event) < EVENT_HEAD_BYTES + len(key):
         raise ValueError("an event is shorter than its key")
     cdef bytes new = _key_value_field(2, _text(key), _text(event, EVENT_HEAD_BYTES + len(key)))
@@ -100,7 +100,7 @@ def encode_put_event(bytes key not None, bytes event not None, bytes previous):
 
 
 cdef bytes _compare(str key, uint64_t revision):
-    """Return a comparison of a TxnRequest: whether `key` has this revision."""
+    """Encode a TxnRequest comparison that checks whether `key` has the given revision."""
     cdef Py_ssize_t key_size
     cdef const char* data = PyUnicode_AsUTF8AndSize(key, &key_size)
     cdef Py_ssize_t size = 2 + _field_size(key_size) + 1 + _varint_size(revision)
@@ -114,7 +114,7 @@ cdef bytes _compare(str key, uint64_t revision):
 
 
 cdef bytes _change(str key, bytes value):
-    """Return an operation of a TxnRequest: a put, or a delete if `value` is None."""
+    """Encode a TxnRequest operation: a put, or a delete if `value` is None."""
     cdef Py_ssize_t key_size, value_size = 0 if value is None else PyBytes_GET_SIZE(value)
     cdef const char* data = PyUnicode_AsUTF8AndSize(key, &key_size)
     cdef Py_ssize_t request_size = _field_size(key_size) + (_field_size(value_size) if value_size else 0)

@@ -1,7 +1,7 @@
 # cython: language_level=3, auto_pickle=False
-"""Encodes records for a snapshot or a backup, and has the kernel read their large values straight into place.
+"""Encodes records for a snapshot or backup, reading their large values directly into the output buffer.
 
-kvstore/snapshots/records.py has the encoding and its reference implementation, kvstore/mvcc/stubs.py the stubs.
+See kvstore/snapshots/records.py for the reference encoder, and kvstore/mvcc/stubs.py for stubs.
 """
 from cpython.buffer cimport PyBUF_READ
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
@@ -12,7 +12,7 @@ from libc.stdlib cimport qsort
 from libc.string cimport memcmp, memcpy
 from posix.uio cimport iovec, preadv
 
-VERSION = 2  # raise it when `gather` takes or does something else (kvstore.accelerated)
+VERSION = 2  # bump when the signature or behaviour of `gather` changes (kvstore.accelerated)
 
 cdef enum:
     LENGTHS_BYTES = 8
@@ -49,7 +49,7 @@ cdef inline void store_length(char* at, uint32_t length) noexcept:
 
 
 cdef Py_ssize_t split(bytes key, bytes value, Pointer* pointer) except -1:
-    """Return how many bytes of `value` to copy. `pointer` gets the rest, which is empty unless it is a stub."""
+    """Return the number of bytes to copy from `value`. For a stub, set `pointer` to the remainder."""
     pointer.length = 0
     if not (len(value) and len(key) and value[0] & STUB_BIT and key[0] in b"cr"):
         return len(value)
@@ -62,7 +62,7 @@ cdef Py_ssize_t split(bytes key, bytes value, Pointer* pointer) except -1:
     pointer.checksum = load_big_endian(at + 20, 4)
     if pointer.length < HEADER_BYTES:
         raise OSError("a stub points to no value")
-    return len(value) - HEADER_BYTES - POINTER_BYTES  # the file has the header too
+    return len(value) - HEADER_BYTES - POINTER_BYTES  # the file also contains the header
 
 
 cdef int by_position(const void* left, const void* right) noexcept nogil:
@@ -73,7 +73,7 @@ cdef int by_position(const void* left, const void* right) noexcept nogil:
 
 
 cdef class Reader:
-    """Reads values in the order of their files and offsets. Those that lie close together share a system call."""
+    """A bulk reader that sorts values by file and offset, and reads nearby values in one system call."""
 
     cdef Value* values
     cdef Py_ssize_t count
@@ -100,7 +100,7 @@ cdef class Reader:
                 memcpy(self.values[i].target, self.values[i - 1].target, self.values[i].source.length)
 
     cdef Py_ssize_t read_from(self, Py_ssize_t i, int descriptor) except -1:
-        """Read value `i` and those close behind it, except duplicates. Return the index of the next one."""
+        """Read value `i` and the values close after it, except duplicates. Return the next unread index."""
         cdef iovec buffers[BUFFERS_MAX]
         cdef char discarded[GAP_BYTES_MAX]
         cdef int used = 0
@@ -134,14 +134,14 @@ cdef class Reader:
                 raise OSError("a value has a checksum mismatch")
 
     cdef bint is_duplicate(self, Py_ssize_t i) noexcept:
-        """Whether value `i` has the same pointer as the one before. A `Pointer` has no padding."""
+        """Whether value `i` has the same pointer as the previous value. A `Pointer` has no padding."""
         return i > 0 and memcmp(&self.values[i].source, &self.values[i - 1].source, sizeof(Pointer)) == 0
 
 
 def gather(tuple records not None, descriptor_of, crc32):
     """Return `records` encoded, with values in place of stubs. Raises OSError unless all values are intact.
 
-    `descriptor_of` takes the number of a value file. Its result must stay open until its next call.
+    `descriptor_of` maps a value file's number to a descriptor, which must stay open until the next call.
     `crc32` must not keep its argument.
     """
     cdef bytes key, value

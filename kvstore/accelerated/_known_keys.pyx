@@ -1,14 +1,14 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False
 """The index and the value cache of kvstore.mvcc.known_keys.
 
-The index is a sorted array of blocks, and each block a sorted array of up to `ENTRIES_MAX` entries, packed:
+The index is a sorted array of blocks, each a sorted, packed array of up to `ENTRIES_MAX` entries:
 
     entry    the size of the head (one byte), the head, the record
 
 The head is the beginning of the record's value, or its whole stub, which is longer (kvstore.mvcc.stubs).
 
-No block is empty. The array of blocks has a copy of the beginning of each block's first record, so that a search
-seldom reads more than one block: at a million keys, nearly every block that it reads is a cache miss.
+No block is empty. The block array holds a prefix of each block's first record, so that a search rarely reads
+more than one block. At a million keys, nearly every block read is a cache miss.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_GetItem
@@ -17,7 +17,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove
 
-VERSION = 4  # raise it when a method here takes or does something else (kvstore.accelerated)
+VERSION = 4  # bump when a method's signature or behaviour changes (kvstore.accelerated)
 
 cdef enum:
     HEAD_BYTES_MAX = 32  # kvstore.mvcc.keys.HEADER_BYTES
@@ -25,14 +25,14 @@ cdef enum:
     STUB_BIT = 0x80
     ENTRIES_MAX = 128
     FIRST_BYTES_MAX = 47  # so that a Block has the size of a cache line
-    SPLIT_BYTES = 16384  # a larger block is split, so that an insertion moves little
+    SPLIT_BYTES = 16384  # a larger block is split, to keep insertions cheap
     ROOM_STEP_BYTES = 256
     CACHED_MAX = 4096
     CACHED_BYTES_MAX = 2048
 
 
 cdef struct Entries:
-    uint32_t starts[ENTRIES_MAX + 1]  # of each entry in `data`, and the end of the last
+    uint32_t starts[ENTRIES_MAX + 1]  # each entry's offset in `data`, then the end of the last entry
     uint8_t data[1]
 
 
@@ -94,7 +94,7 @@ cdef class KnownKeys:
     cdef Py_ssize_t block_count, block_room
     cdef Py_ssize_t size_bytes_max
     cdef object on_overflow
-    cdef dict cache  # the values of the records that were last read or written; None if there is none
+    cdef dict cache  # values of recently read or written records; None marks an absent record
     cdef readonly Py_ssize_t size_bytes
     cdef readonly uint64_t changes
     cdef readonly bint is_complete
@@ -194,7 +194,7 @@ cdef class KnownKeys:
         return max(count, 0)
 
     cdef Place _find(self, bytes record) noexcept:
-        """Return where `record` is, or belongs: in the last block that does not begin after it."""
+        """Return the position or insertion point of `record`, in the last block starting at or before it."""
         cdef Place place = Place(0, 0, False)
         cdef Py_ssize_t middle, end = self.block_count
         cdef int order
@@ -255,13 +255,13 @@ cdef class KnownKeys:
         self.is_complete = not self.has_overflowed
 
     cdef Place _insert(self, Place place, Py_ssize_t size) except *:
-        """Make an entry of `size` bytes, for the caller to fill. Return its place."""
+        """Allocate an entry of `size` bytes for the caller to fill, and return its position."""
         cdef Py_ssize_t entry, kept
         if not self.block_count:
             self._add_block(0, size)
         cdef Block* block = self.blocks + place.block
         if block.count == ENTRIES_MAX or (block.count > 1 and _used_bytes(block) > SPLIT_BYTES):
-            # Ascending records leave full blocks behind.
+            # Split so that ascending insertions leave full blocks behind.
             kept = block.count - 1 if place.entry == block.count else block.count // 2
             self._split(place.block, kept)
             if place.entry > kept:
@@ -297,7 +297,7 @@ cdef class KnownKeys:
         return 0
 
     cdef int _split(self, Py_ssize_t number, Py_ssize_t kept) except -1:
-        """Move all but the first `kept` entries of a block to a new one after it."""
+        """Move all but the first `kept` entries of a block to a new block after it."""
         self._add_block(number + 1, 0)
         cdef Block* block = self.blocks + number
         self._append(block + 1, block, kept)
@@ -351,7 +351,7 @@ cdef class KnownKeys:
 
 
 cdef inline bint _are_small(Block* left, Block* right) noexcept:
-    """Whether two blocks together fill at most half of one."""
+    """Whether two blocks together fill at most half a block."""
     return (left.count + right.count <= ENTRIES_MAX // 2
             and _used_bytes(left) + _used_bytes(right) <= SPLIT_BYTES // 2)
 

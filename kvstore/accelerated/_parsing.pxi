@@ -1,12 +1,12 @@
-# Part of _apply.pyx: reads requests without protobuf's objects.
+# Included by _apply.pyx. Parses requests without creating protobuf objects.
 #
-# Each function returns 0 unless it understands its message to the last byte, and finds it valid. Then protobuf
-# would read the same, and kvstore.validation would accept it.
+# Each parser returns 0 unless it consumes its entire message and finds it valid. On success, protobuf would
+# parse the same values, and kvstore.validation would accept them.
 
 cdef enum:
-    OPS_MAX = 64  # in a branch; kvstore.mvcc.txn.PUTS_AT_ONCE: more are applied with pauses
+    OPS_MAX = 64  # per branch; see kvstore.mvcc.txn.PUTS_AT_ONCE: larger txns are applied with pauses
     COMPARES_MAX = 64
-    VARINT = 0  # wire types of protobuf
+    VARINT = 0  # protobuf wire types
     BYTES = 2
 
 cdef enum:  # the fields of RequestOp and ResponseOp
@@ -27,7 +27,7 @@ cdef enum:  # the numeric fields of RangeRequest
     MIN_CREATE = 12
     MAX_CREATE = 13
 
-cdef enum:  # their values
+cdef enum:  # sort orders and sort targets
     UNSORTED = 0
     DESCEND = 2
     BY_KEY = 0
@@ -51,10 +51,10 @@ cdef struct Field:
 cdef struct Op:
     int kind
     Text key
-    Text value  # of a put; the end of a range
+    Text value  # a put's value, or a range's end
     int64_t lease
     bint wants_previous
-    int64_t numbers[MAX_CREATE + 1]  # of a range, by field
+    int64_t numbers[MAX_CREATE + 1]  # a range's numeric fields, by field number
 
 
 cdef struct Compare:
@@ -79,7 +79,7 @@ cdef struct Txn:
 
 
 cdef int _varint(Text* rest, uint64_t* value) noexcept:
-    """Take a varint from the beginning of `rest`. Returns 0 if there is none."""
+    """Consume a varint from the start of `rest`. Return 0 if there is none."""
     cdef int shift = 0
     cdef uint8_t byte
     value[0] = 0
@@ -97,7 +97,7 @@ cdef int _varint(Text* rest, uint64_t* value) noexcept:
 
 
 cdef int _field(Text* rest, Field* field) noexcept:
-    """Take a field from the beginning of `rest`. Returns 0 if it is invalid, or of an unused kind."""
+    """Consume a field from the start of `rest`. Return 0 if it is invalid or has an unsupported wire type."""
     cdef uint64_t tag, size
     if not _varint(rest, &tag) or tag > 0xFFFFFFFF:
         return 0
@@ -113,8 +113,8 @@ cdef int _field(Text* rest, Field* field) noexcept:
 
 
 cdef int _read_request(int kind, Text rest, Op* op) noexcept:
-    """Read a put without `ignore_value` and `ignore_lease`, a delete of one key, or a range as of now that is not
-    sorted by value."""
+    """Parse a put without `ignore_value` or `ignore_lease`, a single-key delete, or a range at the current
+    revision that is not sorted by value."""
     cdef Field field
     memset(op, 0, sizeof(Op))
     op.kind = kind
@@ -141,7 +141,7 @@ cdef int _read_request(int kind, Text rest, Op* op) noexcept:
 
 
 cdef int _add_op(Text rest, Branch* branch) noexcept:
-    """Read a RequestOp. It must not change a key that its branch changes already."""
+    """Parse a RequestOp. It must not change a key that its branch already changes."""
     cdef Field field
     cdef Op* op = branch.ops + branch.count
     cdef int i
@@ -160,7 +160,7 @@ cdef int _add_op(Text rest, Branch* branch) noexcept:
 
 
 cdef int _read_compare(Text rest, Compare* compare) noexcept:
-    """Read a Compare of one key, in which nothing comes twice and nothing is unknown."""
+    """Parse a single-key Compare that has no repeated or unknown fields."""
     cdef Field field
     cdef uint32_t seen = 0
     memset(compare, 0, sizeof(Compare))
@@ -189,7 +189,7 @@ cdef int _read_compare(Text rest, Compare* compare) noexcept:
 
 
 cdef int _read_txn(Text rest, Txn* txn) noexcept:
-    """Read a TxnRequest without children."""
+    """Parse a TxnRequest without nested txns."""
     cdef Field field
     txn.compare_count = txn.success.count = txn.failure.count = 0
     while rest.size > 0:

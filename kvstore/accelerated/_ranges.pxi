@@ -1,8 +1,8 @@
-# Part of _apply.pyx: answers small ranges from the index of keys, as kvstore.mvcc.ranges does from a scan.
+# Included by _apply.pyx. Serves small ranges from the key index, as kvstore.mvcc.ranges does from a scan.
 
 cdef enum:
     CANDIDATES_MAX = 1024  # keys whose headers one range examines
-    ITEMS_MAX = 128  # keys that it returns
+    ITEMS_MAX = 128  # keys that one range returns
     PENDING_MAX = 256  # unwritten records that a read searches; with more, the general path writes them first
 
 
@@ -43,7 +43,7 @@ cdef bytes _range(Group group, Op* op):
 
 
 cdef list _find(Group group, Op* op, Py_ssize_t wanted, Py_ssize_t* count):
-    """Return the first `wanted` live `c` records of a range, and set `count` to the number of all."""
+    """Return the first `wanted` live `c` records of a range, and set `count` to the total number."""
     cdef bytes record, start = _latest(op.key)
     if not op.value.size:
         count[0] = group.head(start) is not None
@@ -80,14 +80,14 @@ cdef inline bint _is_before(bytes left, bytes right) noexcept:
 
 
 cdef bint _passes(int64_t* asked, bytes head) noexcept:
-    """Whether a key is within the bounds of a range for its revisions. 0 is no bound."""
+    """Whether a key passes a range's revision filters. A bound of 0 means unbounded."""
     cdef int64_t create = _header_number(head, CREATE_AT), mod = _header_number(head, MOD_AT)
     return (asked[MIN_MOD] <= mod and (not asked[MAX_MOD] or mod <= asked[MAX_MOD])
             and asked[MIN_CREATE] <= create and (not asked[MAX_CREATE] or create <= asked[MAX_CREATE]))
 
 
 cdef list _sorted(Group group, list records, int64_t* asked):
-    """Sort by a number of the header. Equal ones stay in key order."""
+    """Sort by a numeric header field. Ties stay in key order."""
     cdef int at = VERSION_AT if asked[SORT_TARGET] == BY_VERSION else (
         CREATE_AT if asked[SORT_TARGET] == BY_CREATE else MOD_AT)
     cdef int sign = -1 if asked[SORT_ORDER] == DESCEND else 1

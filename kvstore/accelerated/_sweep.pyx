@@ -1,14 +1,14 @@
 # cython: language_level=3, auto_pickle=False
-"""The two loops of the sweep that run for every version.
+"""The sweep's two per-version loops.
 
 Their reference implementations have the same names, in kvstore/mvcc/compaction.py and predecessors.py.
-kvstore/mvcc/keys.py has the layout of the records.
+See kvstore/mvcc/keys.py for the record layout.
 """
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.string cimport memcmp, memcpy
 
-VERSION = 1  # raise it when a function takes or does something else (kvstore.accelerated)
+VERSION = 1  # bump when a function's signature or behaviour changes (kvstore.accelerated)
 
 cdef enum:
     REVISION_BYTES = 16

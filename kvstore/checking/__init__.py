@@ -1,5 +1,4 @@
-"""Checks histories: records of what clients asked a cluster, and what it answered.
+"""Checkers for histories: records of the requests that clients sent to a cluster, and its responses.
 
-This package imports nothing of the store. A checker that shared code with the store would share its
-mistakes.
+This package imports nothing from the store: a checker that shared the store's code would share its bugs.
 """

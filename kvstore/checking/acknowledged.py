@@ -1,15 +1,15 @@
-"""Checks that acknowledged writes are there, and that everything that was read has a writer.
+"""Checks that acknowledged writes survive, and that every value read has a writer.
 
-This relies neither on the order of revisions nor on a search. For each acknowledged write it asks whether
-it is still there, or was replaced by a later one. For each value that was ever read it asks who wrote it.
-So it states plainly what a replay can only report as a wrong answer. The final state may come from any
-source: a read of all keys, the copy of one member, or a backup.
+This check needs neither the revision order nor a search. It verifies that each acknowledged write is still
+present or was overwritten, and looks up the writer of each value that was read. It can therefore name a
+problem that a replay only reports as a wrong response. The final state may come from any source: a read of
+all keys, one member's copy, or a backup.
 
 Values are unique in a history, so a value identifies its writer. If several calls write the same value to
 the same key, any of them may be the writer.
 
-A write with an unknown outcome may or may not be there. A write that was certainly refused must not be
-there, and neither must the branch of a transaction that was not taken.
+A write with an unknown outcome may or may not be present. A definitely rejected write must be absent, as must
+the writes in a transaction branch that was not taken.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from kvstore.checking.history import (
 from kvstore.checking.revision_checker import Violation
 
 VIOLATIONS_MAX: Final = 100
-"""The limit for reported violations. A store that lost its disk would otherwise yield one for every write."""
+"""The maximum number of violations reported. A store that lost its disk would yield one per write."""
 
 Fate = Literal["taken", "possible", "refused", "not-taken"]
 
@@ -47,7 +47,7 @@ class State(NamedTuple):
     revision: int
     kvs: Mapping[bytes, Kv]
     is_file: bool = False
-    """Whether `name` is that of a file rather than a member."""
+    """Whether `name` is a file name rather than a member name."""
 
 
 @dataclass(slots=True)
@@ -56,10 +56,10 @@ class _Writers:
 
     by_fate: dict[Fate, Operation] = field(default_factory=dict)
     count: int = 0
-    """The number of calls that wrote it, or may have done so."""
+    """The number of calls that wrote or may have written the value."""
 
 
-class _Last(NamedTuple):
+class _LastWrite(NamedTuple):
     """The newest acknowledged write of a key."""
 
     revision: int
@@ -84,11 +84,11 @@ class _Check:
     def __init__(self, history: History) -> None:
         self._history = history
         self._writers: dict[tuple[bytes, bytes], _Writers] = defaultdict(_Writers)
-        self._last: dict[bytes, _Last] = {}
+        self._last: dict[bytes, _LastWrite] = {}
         self._range_deletes: list[tuple[Operation, Delete, int]] = []
         self._unknown_deletes: list[Delete] = []
         self._highest: Operation | None = None
-        self._shown: dict[tuple[bytes, bytes], tuple[int, Operation | None]] = {}
+        self._first_reads: dict[tuple[bytes, bytes], tuple[int, Operation | None]] = {}
         """The revision at which each value was first read, and the call that read it (None for a state)."""
         for operation in history.operations:
             self._record(operation)
@@ -98,11 +98,11 @@ class _Check:
         for operation in self._history.operations:
             if operation.outcome == "ok":
                 for kv in kvs_of(operation.result):
-                    yield from self._judge(kv, operation, f"{operation.node} showed")
+                    yield from self._check_writer(kv, operation, f"{operation.node} showed")
         for state in states:
             yield from self._lost(state)
             for kv in state.kvs.values():
-                yield from self._judge(kv, None, f"{state.name} holds")
+                yield from self._check_writer(kv, None, f"{state.name} holds")
 
     # Collecting the writes
 
@@ -140,14 +140,14 @@ class _Check:
         """Record what an acknowledged put or delete did."""
         if isinstance(op, Put):
             self._record_values(operation, (op,), "taken")
-            self._record_last(op.key, _Last(operation.revision, operation, op.value, op.lease))
+            self._record_last(op.key, _LastWrite(operation.revision, operation, op.value, op.lease))
         elif isinstance(op, Delete) and is_mutation(op, result):
             if op.range_end:
                 self._range_deletes.append((operation, op, operation.revision))
             else:
-                self._record_last(op.key, _Last(operation.revision, operation, None))
+                self._record_last(op.key, _LastWrite(operation.revision, operation, None))
 
-    def _record_last(self, key: bytes, last: _Last) -> None:
+    def _record_last(self, key: bytes, last: _LastWrite) -> None:
         before = self._last.get(key)
         if before is None or last.revision >= before.revision:
             self._last[key] = last
@@ -181,28 +181,28 @@ class _Check:
                 text = f"{state.name} has another value of {data_text(key)} at revision {last.revision}"
                 yield Violation("lost-write", text, (last.operation,))
 
-    def _newest(self, key: bytes) -> _Last | None:
+    def _newest(self, key: bytes) -> _LastWrite | None:
         last = self._last.get(key)
         for operation, op, revision in self._range_deletes:
             if last is not None and revision <= last.revision:
                 break
             if covers(op, key):
-                return _Last(revision, operation, None)
+                return _LastWrite(revision, operation, None)
         return last
 
-    def _judge(self, kv: Kv, reader: Operation | None, who: str) -> Iterator[Violation]:
-        """Check that the value that was read has a plausible writer."""
-        what = (kv.key, kv.value)
+    def _check_writer(self, kv: Kv, reader: Operation | None, who: str) -> Iterator[Violation]:
+        """Check that a value that was read has a plausible writer."""
+        key_value = (kv.key, kv.value)
         initial = self._history.initial.get(kv.key)
         readers = (reader,) if reader is not None else ()
-        writers = self._writers.get(what)
+        writers = self._writers.get(key_value)
         if writers is None or not writers.count:
             if initial is not None and initial.value == kv.value:
                 return
             yield self._phantom(kv, writers, readers, who)
             return
         if writers.count > 1 or (initial is not None and initial.value == kv.value):
-            return  # not unique: it does not name its writer
+            return  # not unique: the value does not identify its writer
         writer = writers.by_fate.get("taken")
         if writer is not None and kv.mod_revision != writer.revision:
             text = (
@@ -211,7 +211,7 @@ class _Check:
             )
             yield Violation("doubled-write", text, (writer, *readers))
             return
-        first, earlier = self._shown.setdefault(what, (kv.mod_revision, reader))
+        first, earlier = self._first_reads.setdefault(key_value, (kv.mod_revision, reader))
         if first != kv.mod_revision:
             text = f"{who} one write of {data_text(kv.key)} at revision {kv.mod_revision} and at {first}"
             culprits = (writers.by_fate.get("possible"), earlier, reader)
@@ -232,7 +232,7 @@ class _Check:
 
 
 def covers(op: Delete, key: bytes) -> bool:
-    """Return whether `op` deletes `key`, if that is there."""
+    """Return whether the range of `op` includes `key`."""
     if not op.range_end:
         return key == op.key
     return key >= op.key and (op.range_end == b"\0" or key < op.range_end)

@@ -1,4 +1,4 @@
-"""The change of one key, as a watch reports it."""
+"""A change to one key, as reported by a watch."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ class Change(NamedTuple):
     revision: int
     key: bytes
     value: bytes | None
-    """None for a delete, which has none of the following."""
+    """None for a delete, which leaves the following fields at 0."""
     create_revision: int = 0
     version: int = 0
     lease: int = 0

@@ -1,6 +1,6 @@
-"""Describes operations in words, for terminals and pictures.
+"""Human-readable descriptions of operations, for terminals and timelines.
 
-Keys and values may come from anybody, so the result has only printable characters, and fits into a line.
+Keys and values are untrusted, so each description is a single line of printable characters.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def change_text(change: Change) -> str:
 
 
 def answer_text(operation: Operation) -> str:
-    """Return the answer that the client got."""
+    """Describe the response that the client received."""
     if operation.outcome == "ok" and operation.result is not None:
         but = f", but: {shown(operation.error)}" if operation.error else ""
         return f"revision {operation.revision}: {result_text(operation.result)}{but}"
@@ -108,7 +108,7 @@ def answer_text(operation: Operation) -> str:
 
 
 def operation_text(operation: Operation, origin_ns: int) -> str:
-    """Return a line about `operation`. Its times are seconds since `origin_ns`."""
+    """Describe `operation` in one line, with times in seconds since `origin_ns`."""
     if is_final_read(operation):
         return f"the final read {shown(operation.node, DATA_CHARACTERS_MAX)}: {answer_text(operation)}"
     if isinstance(operation.request, Watch):
@@ -138,7 +138,7 @@ def _ops_text(ops: tuple[Put | Delete | Range, ...]) -> str:
 
 
 def keys_text(key: bytes, range_end: bytes) -> str:
-    """Return a key or a range of keys, in words."""
+    """Describe a key or key range."""
     if not range_end:
         return data_text(key)
     if range_end == b"\0":

@@ -1,4 +1,4 @@
-"""Checks that all members have the same data, by their hashes and by their keys."""
+"""Checks that all members have the same data, by comparing their hashes and their keys."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DIFFERENCES_SHOWN: Final = 5
 
 
 class NodeHash(NamedTuple):
-    """The answer of a member to HashKV."""
+    """A member's HashKV response."""
 
     name: str
     revision: int
@@ -27,7 +27,7 @@ def check_hashes(hashes: Sequence[NodeHash]) -> list[Violation]:
     """Return a violation if two hashes differ. Raises Undecided if they cannot be compared.
 
     A hash covers the history between two revisions. Members that compacted at different revisions hash
-    different parts, and may still be equal.
+    different spans, even if their data is equal.
     """
     spans = {(one.revision, one.compact_revision) for one in hashes}
     if len(spans) > 1:
@@ -40,7 +40,7 @@ def check_hashes(hashes: Sequence[NodeHash]) -> list[Violation]:
 
 
 def check_states(states: Sequence[State]) -> list[Violation]:
-    """Return a violation for each pair of neighbouring states that differ at the same revision."""
+    """Return a violation for each state that differs from the first state at the same revision."""
     by_revision: dict[int, State] = {}
     violations = []
     for state in states:

@@ -1,17 +1,17 @@
-"""The data model of histories: what clients asked a cluster, what it answered, and when.
+"""The data model of histories: client requests, the cluster's responses, and their timing.
 
-The rules are those of etcd's robustness tests and of Jepsen:
+The rules follow etcd's robustness tests and Jepsen:
 
 * A client process has one request outstanding at a time.
-* A write that got an error is `info`: it may have been applied, may be applied later, or never. It is
-  `fail` only if the server itself proved that nothing was done. If an unknown write counted as failed, a
-  checker would accept a store that loses or doubles writes.
-* A write is `ok` if its error says that it is done, and at which revision, and its answer is known
-  anyway: that of a put that does not ask for the previous value. Otherwise it is `info`.
-* A read that got an error proves nothing, and is dropped.
+* A write that returned an error is `info`: it may have been applied, or may be applied later or never. It is
+  `fail` only if the server proved that it had no effect. If unknown writes counted as failed, a checker
+  would accept a store that loses or duplicates writes.
+* Such a write is `ok` if its error reports that it was applied and at which revision, and its response is
+  predictable, as for a put that does not request the previous value.
+* A read that returned an error proves nothing and is dropped.
 * Written values are unique, so that a value in the store identifies the write that put it there.
 
-Requests and results here are plain values, not protobuf messages: the checkers must not know how a
+Requests and results here are plain values, not protobuf messages: the checkers must not depend on how a
 history was obtained. docs/reference/fault-testing.md explains this for users.
 """
 
@@ -33,7 +33,7 @@ _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 
 
 class Kv(NamedTuple):
-    """A key with the fields that etcd shows."""
+    """A key with the fields that etcd reports."""
 
     key: bytes
     value: bytes
@@ -69,7 +69,7 @@ class RangeOptions:
     count_only: bool = False
     mod_revisions: tuple[int, int] = (0, 0)
     create_revisions: tuple[int, int] = (0, 0)
-    """The lowest and the highest, where 0 means no bound."""
+    """The (lowest, highest) bounds, where 0 means unbounded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +82,8 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """A comparison of `target` of `key`, or of each key in a range, with `expected`. For a missing key
-    numbers are 0, and no value matches. History files have only "=", on single keys."""
+    """A comparison of `expected` with the `target` field of `key`, or of each key in a range. For a missing
+    key, numeric fields are 0 and no value matches. History files support only "=" on single keys."""
 
     key: bytes
     target: Target
@@ -116,7 +116,7 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True)
 class LeaseEnd:
-    """Deletes the keys of a lease. No client asks for that, so it is in no file. The checkers add it."""
+    """The deletion of a lease's keys. The checkers add it; no client requests it, so no file contains it."""
 
     lease: int
 
@@ -161,7 +161,7 @@ class TxnResult:
 class LeaseResult:
     lease: int
     ttl_s: int
-    """0: there is no such lease, or it has ended."""
+    """0 if the lease does not exist or has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,22 +187,22 @@ class Operation:
     request: Request
     call_ns: int
     return_ns: int | None = None
-    """None if the outcome is unknown: then the call may take effect at any later time."""
+    """None if the outcome is unknown, in which case the call may take effect at any later time."""
     outcome: Outcome = "info"
     revision: int = 0
     """The revision in the header of the reply."""
     result: Result | None = None
     error: str = ""
-    """The error message. An acknowledged write may have one as well, if it is done but not as requested."""
+    """The error message. An acknowledged write may have one as well, if it was not applied as requested."""
     gave_up_ns: int | None = None
-    """When the caller of a call with unknown outcome stopped waiting. This is for the timeline only, and says
-    nothing about the effect."""
+    """The time at which the caller gave up on a call with an unknown outcome. It is used only for the
+    timeline and implies nothing about the call's effect."""
     line: int = field(default=0, compare=False)
-    """The line of the call in its file; 0 if it comes from no file."""
+    """The call's line number in its file; 0 if it was not read from a file."""
 
     @property
     def is_applied_write(self) -> bool:
-        """Whether the answer shows that the call made a revision."""
+        """Whether the response shows that the call created a revision."""
         return self.result is not None and is_mutation(self.request, self.result)
 
     def __str__(self) -> str:
@@ -215,8 +215,8 @@ class Operation:
 
 
 FINAL_READS_FROM: Final = -(2**62)
-"""Ids and processes up to this number belong to reads that are not calls of the history: they were made
-after it, and are checked as if they were part of it."""
+"""Ids and processes up to this number denote final reads, which were made after the history ended but are
+checked as if they were part of it."""
 
 
 def is_final_read(operation: Operation) -> bool:
@@ -225,7 +225,7 @@ def is_final_read(operation: Operation) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """An event in the cluster, for the timeline: a fault, or a new leader."""
+    """An event in the cluster, for the timeline: a fault or a new leader."""
 
     at_ns: int
     text: str
@@ -239,12 +239,11 @@ class History:
     operations: list[Operation] = field(default_factory=list)
     marks: list[Mark] = field(default_factory=list)
     first_revision: int = 1
-    """The revision of the store when the run began."""
+    """The store's revision at the start of the run."""
     initial: dict[bytes, Kv] = field(default_factory=dict)
-    """The content of the store when the run began."""
+    """The store's contents at the start of the run."""
     replies: list[Operation] = field(default_factory=list)
-    """The replies that watches received, in order. Each reply has the form of a call, with the id of its
-    watch."""
+    """The replies that watches received, in order. Each is an Operation with its watch's id."""
 
     def count(self, outcome: Outcome) -> int:
         return sum(operation.outcome == outcome for operation in self.operations)
@@ -262,9 +261,9 @@ def is_in_range(key: bytes, first: bytes, range_end: bytes) -> bool:
 
 
 def apply(state: State, request: Request, revision: int) -> tuple[Result, Effects]:
-    """Execute `request` on `state`. If it writes, it makes `revision`.
+    """Execute `request` on `state`. A write creates `revision`.
 
-    This is the simplest possible specification, not a store: the real one is checked against it.
+    This is the simplest possible specification, not a store: the real store is checked against it.
     """
     if isinstance(request, LeaseEnd):
         ended = [key for key, kv in state.items() if kv.lease == request.lease]
@@ -273,14 +272,14 @@ def apply(state: State, request: Request, revision: int) -> tuple[Result, Effect
         assert isinstance(request, Put | Delete | Range), "not a request for keys"
         return _apply_one(state, request, revision)
     succeeded = all(_holds(state, compare) for compare in request.compares)
-    seen = dict(state)
+    working = dict(state)
     effects: Effects = {}
     results: list[PutResult | DeleteResult | RangeResult] = []
     for op in request.success if succeeded else request.failure:
-        result, changed = _apply_one(seen, op, revision)
+        result, changed = _apply_one(working, op, revision)
         results.append(result)
         effects.update(changed)
-        update(seen, changed)
+        update(working, changed)
     return TxnResult(succeeded, tuple(results)), effects
 
 
@@ -294,7 +293,7 @@ def update(state: dict[bytes, Kv], effects: Effects) -> None:
 
 
 def is_mutation(request: Request, result: Result) -> bool:
-    """Return whether the reply `result` means that a revision was made."""
+    """Return whether the reply `result` means that a revision was created."""
     if isinstance(request, Put):
         return True
     if isinstance(result, DeleteResult):
@@ -306,8 +305,7 @@ def is_mutation(request: Request, result: Result) -> bool:
 
 
 def may_be_stale(request: Request) -> bool:
-    """Return whether the answer may come from an older state: that of a serializable read, or of a
-    transaction that has only such reads."""
+    """Return whether `request` may read an older state: it is a serializable read, or a txn of only those."""
     parts = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
     return bool(parts) and all(isinstance(part, Range) and part.serializable for part in parts)
 
@@ -319,7 +317,7 @@ def leases_of(request: Request) -> set[int]:
 
 
 def is_answer_known(request: Request) -> bool:
-    """Return whether the answer to a successful write is known without seeing it."""
+    """Return whether the response to a successful write is predictable from the request."""
     return isinstance(request, Put) and not request.prev_kv
 
 
@@ -333,7 +331,7 @@ def written_values(requests: Iterable[Request]) -> set[bytes]:
 
 
 def kvs_of(result: Result | None) -> list[Kv]:
-    """Return every key that a reply shows."""
+    """Return every key contained in a reply."""
     if isinstance(result, PutResult):
         return [result.prev] if result.prev else []
     if isinstance(result, DeleteResult):
@@ -359,25 +357,25 @@ def _apply_one(
             request.lease,
         )
         return PutResult(old if request.prev_kv else None), {request.key: new}
-    found = selected(state, request.key, request.range_end)
+    matches = selected(state, request.key, request.range_end)
     if isinstance(request, Range):
-        return _with_options(found, request.options) if request.options else RangeResult(tuple(found)), {}
-    effects: Effects = {kv.key: None for kv in found}
-    return DeleteResult(len(found), tuple(found) if request.prev_kv else ()), effects
+        return _with_options(matches, request.options) if request.options else RangeResult(tuple(matches)), {}
+    effects: Effects = {kv.key: None for kv in matches}
+    return DeleteResult(len(matches), tuple(matches) if request.prev_kv else ()), effects
 
 
-def _with_options(found: list[Kv], options: RangeOptions) -> RangeResult:
+def _with_options(matches: list[Kv], options: RangeOptions) -> RangeResult:
     def is_within(revision: int, low: int, high: int) -> bool:
         return low <= revision <= (high or revision)
 
     kvs = [
         kv
-        for kv in sorted(found, key=attrgetter(options.sort_field), reverse=options.is_descending)
+        for kv in sorted(matches, key=attrgetter(options.sort_field), reverse=options.is_descending)
         if is_within(kv.mod_revision, *options.mod_revisions)
         and is_within(kv.create_revision, *options.create_revisions)
     ]
     kvs = [] if options.count_only else kvs[: options.limit or None]
-    return RangeResult(tuple(kv._replace(value=b"") if options.keys_only else kv for kv in kvs), len(found))
+    return RangeResult(tuple(kv._replace(value=b"") if options.keys_only else kv for kv in kvs), len(matches))
 
 
 def _holds(state: State, compare: Compare) -> bool:

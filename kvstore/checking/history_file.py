@@ -1,12 +1,12 @@
 """Reads and writes histories as files: one JSON object per line, one line per event.
-docs/reference/history.schema.json has every field.
+docs/reference/history.schema.json documents every field.
 
-The file has events rather than operations, so that a client can record a call before it makes it. So even a
-killed writer leaves a valid history: calls without an answer have an unknown outcome, and an incomplete
-last line is a call that was not made, or an answer that nobody knows.
+The file holds events rather than operations, so that a client can record a call before making it. Even a
+killed writer leaves a valid history: calls without a response have an unknown outcome, and an incomplete
+last line is either a call that was never made or a response that counts as unknown.
 
-A file may come from anybody. Everything has a limit, every field is checked, and errors name the line and
-the field. Nothing is guessed: a field that was misread could let a faulty store pass.
+Files are untrusted. Every size is limited, every field is validated, and errors name the line and field.
+Nothing is guessed, since a misread field could let a faulty store pass.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ VERSION: Final = 1
 LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 """Ten times the largest request that a server accepts."""
 OPERATIONS_MAX: Final = 2_000_000
-"""Each takes about a kilobyte of memory."""
+"""Each operation takes about a kilobyte of memory."""
 TXN_OPS_MAX: Final = 10_000
 PROGRESS_LINES: Final = 10_000
 
@@ -66,7 +66,7 @@ class HistoryUnreadable(ValueError):
 
 
 class HistoryWriter:
-    """Writes events as they happen. Each event reaches the operating system before the method returns, so a
+    """A streaming writer of events. Each event reaches the operating system before the method returns, so a
     recorded call is in the file even if the writer is killed right after."""
 
     def __init__(
@@ -79,7 +79,7 @@ class HistoryWriter:
             self._write({"type": "initial", "kv": _kv_shape(kv)})
 
     def called(self, operation: Operation) -> None:
-        """Record a call. Use this before you send it."""
+        """Record a call. Do this before sending the request."""
         self._write(_call_event(operation))
 
     def ended(self, operation: Operation) -> None:
@@ -276,7 +276,7 @@ def _result_shape(result: Result) -> dict[str, Any]:
 def read_history(file: BinaryIO, name: str, *, progress: Callable[[int], None] | None = None) -> History:
     """Read a whole history. Raises HistoryUnreadable, OSError.
 
-    `name` is what errors call the file; `progress` is called periodically with the number of lines read.
+    `name` identifies the file in errors; `progress` is called periodically with the number of lines read.
     """
     reader = _Reader(name)
     for number, line in _lines(file, name):
@@ -287,7 +287,7 @@ def read_history(file: BinaryIO, name: str, *, progress: Callable[[int], None] |
 
 
 def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, str]]:
-    """Yield the lines that are not blank, with their numbers."""
+    """Yield each non-blank line with its line number."""
     try:
         for number, line in enumerate(decoded_lines(file, LINE_BYTES_MAX), start=1):
             if number == 1 and (packed := _COMPRESSED.get(line.encode(errors="surrogateescape")[:2])):
@@ -425,9 +425,9 @@ class _Reader:
             operation.return_ns = at_ns
         if kind == "ok":
             operation.outcome = "ok"
-            needs_none = isinstance(operation.request, LeaseRequest)
+            is_optional = isinstance(operation.request, LeaseRequest)
             operation.revision = fields.number(
-                "revision", low=not needs_none, default=0 if needs_none else None
+                "revision", low=not is_optional, default=0 if is_optional else None
             )
             operation.result = _result(operation.request, fields.object("resp"))
         else:
@@ -437,13 +437,13 @@ class _Reader:
 
 def _object_of(line: str) -> Fields:
     try:
-        line.encode()  # fails for the surrogates that stand for invalid bytes
+        line.encode()  # fails for the surrogates that represent invalid bytes
         value = parse(json.loads, line.rstrip(", \r\n"))
     except UnicodeEncodeError as error:
         raise Fault("", f"is not UTF-8 at byte {len(line[: error.start].encode())}") from None
     except RecursionError:
         raise Fault("", "is nested too deeply") from None
-    except ValueError as error:  # also a number of thousands of digits
+    except ValueError as error:  # also raised for a number with thousands of digits
         text = error.msg if isinstance(error, json.JSONDecodeError) else "a number that is too long"
         raise Fault("", f"is not JSON: {text}") from None
     return Fields(value, "")
@@ -495,7 +495,7 @@ def _compare(fields: Fields) -> Compare:
     else:
         raise Fault(f"{fields.path}.target", "is not one of value, create, mod, version")
     fields.end()
-    return Compare(key, target, expected)  # type: ignore[arg-type] # one of the four
+    return Compare(key, target, expected)  # type: ignore[arg-type] # validated above
 
 
 def _result(request: Request, fields: Fields) -> Result:
@@ -524,7 +524,7 @@ def _result(request: Request, fields: Fields) -> Result:
                 f"{fields.path}.results", f"has {len(parts)}, and the branch {len(branch)} operations"
             )
         results = [_result(op, part) for op, part in zip(branch, parts, strict=True)]
-        result = TxnResult(succeeded, tuple(results))  # type: ignore[arg-type] # no txn in a txn
+        result = TxnResult(succeeded, tuple(results))  # type: ignore[arg-type] # txns are not nested
     fields.end()
     return result
 

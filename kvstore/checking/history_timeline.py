@@ -1,5 +1,4 @@
-"""Draws a checked history as a timeline: a lane for each client and each watch, with the calls of each
-violation marked."""
+"""Draws a checked history as a timeline, with a lane per client and watch, and violations highlighted."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from kvstore.checking.timeline import Fault, Kind, Moment, Note, Span, Timeline,
 from kvstore.checking.verdict import Report
 
 OPERATIONS_DRAWN_MAX: Final = 200_000
-"""A page with this many calls has about 40 MB. If there are more, only those around the first violation are
+"""A page with this many calls is about 40 MB. If there are more, only those around the first violation are
 drawn."""
 SHORT_TEXTS_FROM: Final = 20_000
 SHORT_CHARACTERS: Final = 120
@@ -35,7 +34,7 @@ _LEADS: Final = {
 
 
 def draw(report: Report, name: str) -> str:
-    """Return the page for `report`. `name` is the file of the history."""
+    """Return the page for `report`. `name` is the history's file name."""
     drawn, hint = _drawn(report)
     lanes, lane_of = _lanes(drawn)
     short = SHORT_CHARACTERS if len(drawn) > SHORT_TEXTS_FROM else None
@@ -46,7 +45,7 @@ def draw(report: Report, name: str) -> str:
         Fault(
             violation.kind,
             shown(violation.text),
-            [place[found] for one in violation.operations if (found := (one.id, one.call_ns)) in place],
+            [place[call] for one in violation.operations if (call := (one.id, one.call_ns)) in place],
             [operation_text(one, origin_ns) for one in violation.operations],
             _between(violation, origin_ns),
         )
@@ -71,8 +70,8 @@ def draw(report: Report, name: str) -> str:
 
 
 def _between(violation: Violation, origin_ns: int) -> tuple[int, int] | None:
-    """Return the period in which an unexplained revision was made: between the calls around it, or before
-    the first one."""
+    """Return the period in which an unexplained revision was created: between the surrounding calls, or
+    before the first call."""
     if violation.kind != "gap" or not violation.operations:
         return None
     start_ns = violation.operations[0].call_ns if len(violation.operations) > 1 else origin_ns
@@ -107,16 +106,15 @@ def _drawn(report: Report) -> tuple[list[Operation], str]:
 
 
 def _end_ns(operation: Operation) -> int:
-    """Return the time at which a call's span ends. With an unknown outcome, that is when its caller gave
-    up."""
+    """Return the end of a call's span. For an unknown outcome, this is when the caller gave up."""
     end_ns = operation.return_ns if operation.return_ns is not None else operation.gave_up_ns
     return max(operation.call_ns, end_ns if end_ns is not None else operation.call_ns)
 
 
 def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
-    """Return the lanes, and the lane of each client. After an unknown outcome a client takes a new process
-    id. So a client that begins when another has ended continues its lane; otherwise a long run would have
-    thousands of lanes."""
+    """Return the lane names and each client's lane. A client takes a new process id after an unknown outcome,
+    so a process that starts after another ends reuses its lane. Otherwise a long run would have thousands of
+    lanes."""
     first: dict[int, int] = {}
     last: dict[int, int] = {}
     nodes: dict[int, set[str]] = defaultdict(set)
@@ -125,11 +123,11 @@ def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
         last[one.process] = max(last.get(one.process, one.call_ns), _end_ns(one))
         nodes[one.process].add(one.node)
     watches = {one.process for one in operations if isinstance(one.request, Watch)}
-    # If each client uses a single member, order the lanes by member, and name them after it.
-    is_settled = all(len(own) == 1 for process, own in nodes.items() if process not in watches)
+    # If each client uses a single member, order the lanes by member and name them after it.
+    is_settled = all(len(used) == 1 for process, used in nodes.items() if process not in watches)
     home = {
-        process: (process in watches, min(own) if is_settled and process not in watches else "")
-        for process, own in nodes.items()
+        process: (process in watches, min(used) if is_settled and process not in watches else "")
+        for process, used in nodes.items()
     }
     free: dict[tuple[bool, str], list[tuple[int, int]]] = defaultdict(list)
     owners: list[tuple[tuple[bool, str], list[int]]] = []
@@ -152,10 +150,10 @@ def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
 
 def _lane_name(home: tuple[bool, str], processes: Sequence[int]) -> str:
     is_watch, node = home
-    own = ", ".join(map(str, processes[:3])) + (", ..." if len(processes) > 3 else "")
+    ids = ", ".join(map(str, processes[:3])) + (", ..." if len(processes) > 3 else "")
     if is_watch:
-        return f"watch{'es' if len(processes) > 1 else ''} {own}"
-    return f"{shown(node, 20) + ', ' if node else ''}client{'s' if len(processes) > 1 else ''} {own}"
+        return f"watch{'es' if len(processes) > 1 else ''} {ids}"
+    return f"{shown(node, 20) + ', ' if node else ''}client{'s' if len(processes) > 1 else ''} {ids}"
 
 
 def _span(operation: Operation, lane: int, short: int | None) -> Span:

@@ -1,4 +1,4 @@
-"""Reads the fields of a JSON object from an unknown source."""
+"""Reads the fields of a JSON object from an untrusted source."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ class Fault(ValueError):
 
 
 class Fields:
-    """An object whose fields are read one by one. Fields that are left at the end are errors: if a misspelt
-    field were ignored, its default would count."""
+    """A JSON object whose fields are consumed one by one. Leftover fields are errors: ignoring a misspelt
+    field would silently apply the default."""
 
     def __init__(self, value: object, path: str) -> None:
         if not isinstance(value, dict):
             raise Fault(path, "is not a JSON object")
-        self._left: dict[str, Any] = value
+        self._unread: dict[str, Any] = value
         self.path = path
 
     def has(self, name: str) -> bool:
-        return name in self._left
+        return name in self._unread
 
     def number(self, name: str, *, low: int = 0, default: int | None = None) -> int:
         value = self._take(name, default)
@@ -51,8 +51,8 @@ class Fields:
         return value
 
     def data(self, name: str, default: bytes | None = None) -> bytes:
-        """Return bytes: a string stands for its UTF-8, or {"base64": "..."} for any bytes."""
-        if default is not None and name not in self._left:
+        """Return bytes, given either as a string (encoded as UTF-8) or as {"base64": "..."}."""
+        if default is not None and name not in self._unread:
             return default
         value = self._take(name, None)
         try:
@@ -68,7 +68,7 @@ class Fields:
 
     def base64(self, name: str, default: bytes | None = None) -> bytes:
         """Return bytes from base64, as in etcd's JSON."""
-        if default is not None and name not in self._left:
+        if default is not None and name not in self._unread:
             return default
         try:
             return base64.b64decode(self.text(name), validate=True)
@@ -81,7 +81,7 @@ class Fields:
         return Fields(self._take(name, None), self._path_of(name))
 
     def objects(self, name: str, count_max: int) -> list[Fields]:
-        """Return a list of objects; an empty one if the field is missing."""
+        """Return a list of objects, which is empty if the field is missing."""
         value = self._take(name, [])
         path = self._path_of(name)
         if not isinstance(value, list):
@@ -91,11 +91,11 @@ class Fields:
         return [Fields(one, f"{path}[{i}]") for i, one in enumerate(value)]
 
     def end(self) -> None:
-        for name in self._left:
+        for name in self._unread:
             raise Fault(self._path_of(name[:60]), "is not known")
 
     def _take(self, name: str, default: Any) -> Any:
-        value = self._left.pop(name, default)
+        value = self._unread.pop(name, default)
         if value is None:
             raise Fault(self._path_of(name), "is missing")
         return value

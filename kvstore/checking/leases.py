@@ -1,8 +1,8 @@
 """Checks that no lease expired early, and that all its keys were deleted with it.
 
-A lease lives for its time to live after each renewal. That is counted from when its client sent the renewal,
-since the store began to count later. Clients learn of an end when a renewal finds no lease, or when a watch
-receives a delete that nobody asked for.
+A lease lasts for its TTL after each renewal. The TTL is counted from when the client sent the renewal, since
+the store started counting later. Clients observe a lease's end when a renewal finds no lease, or when a watch
+receives a delete that no client requested.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from kvstore.checking.watches import by_watch, changes_of
 SECOND_NS: Final = 10**9
 
 ENDS_FROM: Final = -(2**61)
-"""Ids and processes from this number down belong to ends of leases."""
+"""Ids and processes at or below this number denote lease ends."""
 
 
 def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Operation]:
-    """Return a write with unknown outcome for the end of each lease that has keys. Whether it came too early
-    is for `check_leases` to say."""
+    """Return a write with an unknown outcome for the end of each lease that has keys. `check_leases` decides
+    whether the end came too early."""
     begin_ns = min((one.call_ns for one in operations), default=0)
     first_ns = {kv.lease: begin_ns for kv in initial if kv.lease}
     for operation in operations:
@@ -52,8 +52,7 @@ def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[O
 
 
 def key_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Operation]:
-    """Like `lease_ends`, but with a delete for each leased key, for checkers that examine each key
-    separately."""
+    """Like `lease_ends`, but with one delete per leased key, for checkers that examine keys separately."""
     begin_ns = min((one.call_ns for one in operations), default=0)
     leased = [(kv.key, begin_ns) for kv in initial if kv.lease]
     for operation in operations:
@@ -72,15 +71,15 @@ class _End(NamedTuple):
     lease: int
     evidence: Operation
     revision: int
-    """The keys were deleted at this revision or before; 0 if nobody knows."""
+    """The keys were deleted at or before this revision; 0 if unknown."""
     left: tuple[bytes, Operation] | None = None
-    """A key that was not deleted then, and the reply that showed it with the lease."""
+    """A key that survived the end, and the reply that showed it with the lease."""
 
 
 def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) -> list[Violation]:
     """Return the violations, of the kinds lease-ended-early and outlived-lease."""
     renewals: dict[int, list[tuple[int, Operation]]] = defaultdict(list)
-    """By lease: its earliest expiry, and the response that promised it."""
+    """Maps each lease to its promised minimum expiry times, each with the response that promised it."""
     granted: Counter[int] = Counter()
     revoked_ns: dict[int, int] = {}
     ends: list[_End] = []
@@ -117,12 +116,12 @@ def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) 
 
 
 def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Operation]) -> Iterator[_End]:
-    """Yield the lease ends that watches observed: deletes of leased keys that no call can have made."""
+    """Yield the lease ends that watches observed: deletes of leased keys that no call could have made."""
     writers = {one.revision for one in operations if one.outcome == "ok" and one.is_applied_write}
     unknown = [(one, op) for one in operations if one.outcome == "info" for op in _deletes(one.request)]
-    for own in by_watch(replies):
+    for watch_replies in by_watch(replies):
         leased: dict[bytes, tuple[int, Operation]] = {}
-        for reply in own:
+        for reply in watch_replies:
             ended: dict[int, int] = {}
             for change in changes_of(reply):
                 lease, _ = leased.pop(change.key, (0, reply))
@@ -142,7 +141,7 @@ def _deletes(request: Request) -> list[Delete]:
 
 
 def _outlived(operations: Sequence[Operation], ends: Sequence[_End]) -> Iterator[Violation]:
-    """Yield the keys that were still there when their lease was over."""
+    """Yield a violation for each key that still existed after its lease ended."""
     first_ends: dict[int, _End] = {}
     for end in ends:
         if end.revision and (end.lease not in first_ends or end.revision < first_ends[end.lease].revision):

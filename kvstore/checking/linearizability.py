@@ -1,15 +1,15 @@
 """Searches for a valid order of the calls on each key, without trusting revisions (Wing, Gong and Lowe).
 
-The revision checker trusts the numbering of the store. This one uses only values and times. It looks for
-*some* order of the calls, each between its call and its return, that a plain register could have
-answered. A history is linearizable if and only if its projection to each object is (Herlihy and Wing
-1990, theorem 1), and keys are such objects as long as no call touches two of them at once. A range read
-is projected to a read of each key. That is necessary but not sufficient: the revision checker verifies
-that the keys fit together.
+The revision checker trusts the store's numbering. This checker uses only values and times. It looks for
+*some* order of the calls, each placed between its invocation and its return, that a plain register could have
+produced. A history is linearizable if and only if its projection to each object is (Herlihy and Wing 1990,
+theorem 1), and keys are such objects as long as no call touches two of them. A range read is projected to a
+read of each key. Passing is then necessary but not sufficient: the revision checker verifies consistency
+across keys.
 
-The method is that of Lowe, "Testing for linearizability" (2017): walk a linked list of calls and returns,
-linearize the first call that the register allows, and backtrack when a return comes first; remember pairs
-(set of finished calls, value). The worst case is exponential. So the number of steps is limited, and the
+The algorithm is from Lowe, "Testing for linearizability" (2017): walk a linked list of calls and returns,
+linearize the first call that the register allows, backtrack when a return comes first, and memoize pairs of
+(set of finished calls, value). The worst case is exponential, so the number of steps is limited and the
 search is meant for short histories with few clients.
 """
 
@@ -42,12 +42,12 @@ from kvstore.checking.history import (
 from kvstore.checking.revision_checker import Undecided, Violation, check_processes
 
 STEPS_MAX = 3_000_000
-"""This takes some seconds of CPU time for each key."""
+"""The search limit per key, which takes a few seconds of CPU time."""
 CALLS_SHOWN = 8
 
 Value = bytes | None
 Step = Callable[[Value], tuple[bool, Value]]
-"""A transition of the register: given its value, returns whether the reply is right, and the new value."""
+"""A register transition: maps the current value to whether the reply is correct and the new value."""
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class _Call:
 
 
 class _Node:
-    """An entry of the list: the call or the return of an operation."""
+    """A linked list node for the call or the return of an operation."""
 
     __slots__ = ("bit", "call", "match", "next", "prev")
 
@@ -67,7 +67,7 @@ class _Node:
         self.call = call
         self.bit = bit
         self.match = match
-        """For a call: its return; None if the outcome is unknown."""
+        """For a call node, its return node; None if the outcome is unknown."""
         self.prev: _Node | None = None
         self.next: _Node | None = None
 
@@ -81,9 +81,9 @@ def check_linearizable(
 ) -> list[Violation]:
     """Return a violation for each key whose calls no register could have answered.
 
-    `initial` is the content of the store before the run. `progress` receives the number of finished keys
-    and of all keys. Raises ValueError for a call that cannot be projected to single keys. Raises
-    Undecided if no key is wrong, but `steps_max` was too low for some key: that is not a verdict.
+    `initial` is the store's contents before the run. `progress` receives the number of finished keys and the
+    total. Raises ValueError for a call that cannot be projected to single keys. Raises Undecided if no
+    violation was found but `steps_max` was too low for some key.
     """
     check_processes(operations)
     violations = []
@@ -122,8 +122,8 @@ def _violation(key: bytes, calls: Sequence[_Call], total: int) -> Violation:
 def _shortest(calls: Sequence[_Call], steps_max: int, value: Value) -> Sequence[_Call]:
     """Return the shortest prefix of a non-linearizable history that is itself not linearizable.
 
-    At an instant, calls that have not returned may take effect or not. What is wrong then stays wrong, so the
-    instant is found by bisection.
+    At any instant, pending calls may or may not take effect. A prefix that is not linearizable stays so when
+    extended, so the instant can be found by bisection.
     """
     instants = sorted(call.return_ns for call in calls if call.return_ns is not None)
 
@@ -162,22 +162,22 @@ def _by_key(operations: Sequence[Operation], initial: Iterable[bytes]) -> dict[b
         return_ns = operation.return_ns if operation.outcome == "ok" else None
         if isinstance(request, Range) and request.range_end:
             assert isinstance(result, RangeResult)
-            found = {kv.key: kv for kv in result.kvs}
-            everything = {key: Kv(key, b"", 0, 0, 0) for key in keys | set(found)}
+            returned = {kv.key: kv for kv in result.kvs}
+            everything = {key: Kv(key, b"", 0, 0, 0) for key in keys | set(returned)}
             for kv in selected(everything, request.key, request.range_end):
-                own = RangeResult((found[kv.key],) if kv.key in found else ())
-                step = _step(Range(kv.key), own, kv.key)
+                key_result = RangeResult((returned[kv.key],) if kv.key in returned else ())
+                step = _step(Range(kv.key), key_result, kv.key)
                 calls[kv.key].append(_Call(operation, step, operation.call_ns, return_ns))
             continue
-        for key, alone, own_result in _single_keys(operation):
-            step = _step(alone, own_result, key)
+        for key, alone, single_result in _single_keys(operation):
+            step = _step(alone, single_result, key)
             calls[key].append(_Call(operation, step, operation.call_ns, return_ns))
     return calls
 
 
 def _single_keys(operation: Operation) -> list[tuple[bytes, Request, Result | None]]:
-    """Project a call to the keys that it touches. A txn without compares does to each key what it would
-    have done to it alone; one with compares must keep to one key."""
+    """Project a call to the keys that it touches. A txn without compares affects each key independently; a
+    txn with compares must touch only one key."""
     request, result = operation.request, operation.result if operation.outcome == "ok" else None
     parts = _parts(request)
     touched = {part.key for part in parts}
@@ -188,7 +188,7 @@ def _single_keys(operation: Operation) -> list[tuple[bytes, Request, Result | No
     if not isinstance(request, Txn) or request.compares or len(touched) != len(parts):
         raise ValueError(f"touches more than one key: {operation}")
     results = result.results if isinstance(result, TxnResult) else (None,) * len(request.success)
-    return [(op.key, op, own) for op, own in zip(request.success, results, strict=True)]
+    return [(op.key, op, part) for op, part in zip(request.success, results, strict=True)]
 
 
 def _parts(request: Request) -> list[Put | Delete | Range | Compare]:
@@ -227,7 +227,7 @@ def _values_only(result: Result) -> object:
 
 
 def _walk_list(calls: Sequence[_Call]) -> _Node:
-    # On equal timestamps a call sorts before a return. So the two overlap, which allows more orders.
+    # On equal timestamps a call sorts before a return, so the two overlap, which allows more orders.
     events: list[tuple[int, int, _Node]] = []
     for i, call in enumerate(calls):
         returned = _Node(None, 1 << i, None) if call.return_ns is not None else None
@@ -243,7 +243,7 @@ def _walk_list(calls: Sequence[_Call]) -> _Node:
 
 
 def _linearizable(calls: Sequence[_Call], steps_max: int, value: Value) -> bool | None:
-    """Return whether a register that holds `value` could have answered; None at `steps_max`."""
+    """Return whether `calls` are linearizable from the initial `value`; None if `steps_max` is exceeded."""
     head = _walk_list(calls)
     left = sum(call.return_ns is not None for call in calls)
     unknown = sum(1 << i for i, call in enumerate(calls) if call.return_ns is None)
@@ -255,7 +255,7 @@ def _linearizable(calls: Sequence[_Call], steps_max: int, value: Value) -> bool 
     steps = 0
     while left:
         if arrived:
-            # A matching read, like any call that changes nothing, can be done now. This rules out no order,
+            # A matching read, like any call that changes nothing, can be linearized now. No order is lost,
             # so no backtracking is needed.
             while (free := _free(head, value)) is not None:
                 undo.append((free, value, True))
@@ -293,7 +293,7 @@ def _linearizable(calls: Sequence[_Call], steps_max: int, value: Value) -> bool 
 
 
 def _free(head: _Node, value: Value) -> _Node | None:
-    """Return an answered call that may come next, got the right reply, and leaves `value` as it is."""
+    """Return an answered call that may come next, has the correct reply, and leaves `value` unchanged."""
     node = head.next
     while node is not None and node.call is not None:
         if node.match is not None:
@@ -305,10 +305,10 @@ def _free(head: _Node, value: Value) -> _Node | None:
 
 
 def _is_new(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, value: Value) -> bool:
-    """Memoize a state of the search; return False if a state seen before subsumes it.
+    """Memoize a search state. Return False if an earlier state subsumes it.
 
-    Having used *fewer* unknown calls for the same answered ones and the same value leaves every option
-    open that using more does, since no unknown call must ever be used.
+    For the same answered calls and value, a state that used *fewer* unknown calls has all the options of a
+    state that used more, since unknown calls are optional.
     """
     used = done & unknown
     tried = seen[(done & ~unknown, value)]

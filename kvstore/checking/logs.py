@@ -1,17 +1,15 @@
-"""Uses the logs of the members to find out what became of writes with unknown outcomes, and checks the
-logs.
+"""Resolves writes with unknown outcomes from the members' logs, and checks the logs themselves.
 
-A client without an answer does not know whether its write happened. The logs do: what is committed in
-them has happened or will happen, and what is in none of them never will. Requests are unique by the
-values that they write, so a request in a log identifies its call. Equal requests (such as two deletes of
-one key) are counted.
+A client without a response cannot tell whether its write happened, but the logs can: a committed entry has
+been or will be applied, and a write that is in no log never will be. Requests write unique values, so a
+logged request identifies its call. Identical requests, such as two deletes of one key, are matched by count.
 
-An entry counts as committed if a member recorded it as committed, or if the logs of all voters are there
-and agree on it, because nobody could be elected without it. Entries after that may still be committed or
-replaced, and their outcome stays unknown. So does that of a call that is in no log if the logs begin
-late: compaction may have removed it. Only the logs of all voters together can prove that a write never
-happened. A majority of complete logs can prove that an acknowledged write is missing, because one of them
-must have it.
+An entry counts as committed if a member recorded it as committed, or if all voters' logs are available and
+agree on it, because no leader could be elected without it. Later entries may still be committed or replaced,
+so their outcome stays unknown. If the logs do not reach back to the first entry, a call that is in no log
+also stays unknown: compaction may have removed it. Proving that a write never happened takes the logs of all
+voters. Proving that an acknowledged write is missing takes only a majority of complete logs, since at least
+one of them must contain it.
 """
 
 from __future__ import annotations
@@ -37,19 +35,19 @@ Found = Literal["once", "absent", "unresolved"]
 
 
 class LogEntry(NamedTuple):
-    index: int  # type: ignore[assignment] # shadows tuple.index, which nobody calls
+    index: int  # type: ignore[assignment] # shadows tuple.index, which is unused
     term: int
     request: Request | None
-    """None if a history cannot have such a request."""
+    """None if the entry holds no request that a history can represent."""
     is_write: bool
-    """Whether it may have changed keys. If there is no request, it is a write that cannot be replayed."""
+    """Whether the entry may have changed keys. If `request` is None, such a write cannot be replayed."""
     more: tuple[Request, ...] = ()
-    """Requests that share the entry, and were applied after `request`."""
+    """Requests that share the entry and were applied after `request`."""
     tags: tuple[tuple[bytes, int], ...] = ()
     """The session and the sequence number of each request, if they have any."""
     is_skipped: bool | None = False
-    """Whether it has no effect, because users or roles changed after its check. None if this log cannot
-    tell."""
+    """Whether the entry has no effect because users or roles changed after its permission check. None if this
+    cannot be determined from the log."""
 
     @property
     def requests(self) -> tuple[Request, ...]:
@@ -58,7 +56,7 @@ class LogEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeLog:
-    """The log of one member, in order of index."""
+    """The log of one member, in index order."""
 
     name: str
     commit_index: int
@@ -66,31 +64,30 @@ class NodeLog:
 
     @property
     def first_index(self) -> int:
-        """The index of its first entry; after the commit index if it has none."""
+        """The index of the first entry, or the index after the commit index if the log is empty."""
         return self.entries[0].index if self.entries else self.commit_index + 1
 
 
 @dataclass(slots=True)
 class Resolution:
     found: dict[int, Found] = field(default_factory=dict)
-    """What became of each write with an unknown outcome, by the id of the operation."""
+    """The resolution of each write with an unknown outcome, by operation id."""
     violations: list[Violation] = field(default_factory=list)
     committed: Sequence[LogEntry] = ()
     commit_index: int = 0
     is_complete: bool = False
-    """Whether a write that is in none of the logs certainly never happened: they reach back to the first
-    entry ever, and include the logs of all voters."""
+    """Whether absence from the logs proves that a write never happened. This requires the logs of all voters,
+    reaching back to the very first entry."""
     missing: int = 0
-    """Acknowledged writes that are in no log, although that proves no fault."""
+    """The number of acknowledged writes that are in no log, where this does not prove a fault."""
     others: int = 0
-    """Committed writes that match no call of the history."""
+    """The number of committed writes that match no call in the history."""
 
     def count(self, found: Found) -> int:
         return sum(one == found for one in self.found.values())
 
     def apply(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Return the operations with everything that the logs prove: a write that is in none of them has
-        failed."""
+        """Return the operations, with each write that the logs prove absent marked as failed."""
         return [
             replace(one, outcome="fail", error=f"{one.error} (it is in no log)")
             if self.found.get(one.id) == "absent"
@@ -100,8 +97,8 @@ class Resolution:
 
 
 def without_retries(entries: Iterable[LogEntry]) -> list[LogEntry]:
-    """Return the entries without the requests that have no effect, because they are skipped, or their
-    session has reached their sequence number before."""
+    """Return the entries without their no-op requests: skipped requests, and retries whose sequence number
+    the session had already reached."""
     latest: dict[bytes, int] = {}
 
     def is_new(session: bytes, sequence: int) -> bool:
@@ -128,8 +125,8 @@ def is_quorum(
 ) -> bool:
     """Return whether there are complete logs of a majority of the voters.
 
-    `members` are the owners of the logs. `configurations` are the voters of every configuration in the
-    logs. There must be a majority of each, because nobody knows under which one a write was committed.
+    `members` are the owners of the logs. `configurations` are the voter sets of all configurations in the
+    logs. A majority of each is required, since a write may have been committed under any of them.
     """
     whole = {
         member for log, member in zip(logs, members, strict=True) if log.first_index == 1 and log.entries
@@ -145,28 +142,28 @@ def resolve(
     has_quorum: bool = False,
     is_from_empty: bool = True,
 ) -> Resolution:
-    """Look for every call in `logs`. `has_all_voters`: the log of each member with a vote is among them.
-    `has_quorum`: the whole logs of a majority of these are. `is_from_empty`: the history began with an empty
-    store, as the logs do. If not, these have earlier writes too, and a delete in them names no call."""
+    """Look up every call in `logs`. `has_all_voters` means that they include every voter's log, and
+    `has_quorum` the complete logs of a majority. `is_from_empty` means that the history began with an empty
+    store. Otherwise the logs also contain earlier writes, and a logged delete cannot be matched to a call."""
     resolution = Resolution()
     agreed = _agreed(logs) if has_all_voters and logs else 0
     resolution.commit_index = max(agreed, *(log.commit_index for log in logs), 0)
     committed, resolution.violations = _merge(logs, agreed)
     resolution.committed = without_retries(committed[index] for index in sorted(committed))
-    # Without all voters, a lagging log may lack entries that a missing one has.
+    # Without all voters, a lagging log may lack entries that a missing log has.
     is_whole = len(committed) == resolution.commit_index > 0
     resolution.is_complete = has_all_voters and is_whole
     has_acknowledged = resolution.is_complete or (has_quorum and is_whole)
     logged = Counter(request for entry in resolution.committed for request in entry.requests)
     pending: Counter[Request] = Counter()
     for log in logs:
-        own = Counter(
+        uncommitted = Counter(
             request
             for entry in without_retries(log.entries)
             if entry.index > resolution.commit_index
             for request in entry.requests
         )
-        pending |= own
+        pending |= uncommitted
     uncertain = Counter(
         request for entry in resolution.committed if entry.is_skipped is None for request in entry.requests
     )
@@ -188,8 +185,8 @@ def resolve(
 def _resolve_group(
     group: Sequence[Operation], logged: int, pending: int, resolution: Resolution, has_acknowledged: bool
 ) -> None:
-    """Resolve the calls that have the same request, which is `logged` times in the logs. With
-    `has_acknowledged`, every acknowledged write must be in them."""
+    """Resolve a group of calls with the same request, which occurs `logged` times in the logs. With
+    `has_acknowledged`, the logs must contain every acknowledged write."""
     acknowledged = [one for one in group if one.outcome == "ok"]
     unknown = [one for one in group if one.outcome == "info"]
     refused = [one for one in group if one.outcome == "fail"]
@@ -218,8 +215,8 @@ def _resolve_group(
 
 
 def _agreed(logs: Sequence[NodeLog]) -> int:
-    """Return the highest index at which all logs hold the same entry; by the log matching property they hold
-    the same below it."""
+    """Return the highest index at which all logs hold the same entry. By the log matching property, they also
+    agree on all earlier entries."""
     terms = [{entry.index: entry.term for entry in log.entries} for log in logs]
     common = set.intersection(*(set(one.items()) for one in terms))
     return max((index for index, _ in common), default=0)
@@ -257,8 +254,8 @@ def records_of(
 ) -> dict[int, dict[bytes, bytes | None]] | None:
     """Return what each revision changed, from a replay of the logs; None if they cannot be replayed.
 
-    Only for a history that began with an empty store, as the log does. It is a witness for the revision
-    checker, which verifies it against every answer.
+    This works only for a history that began with an empty store. The result is a witness for the revision
+    checker, which verifies it against every response.
     """
     if not resolution.is_complete or first_revision != 1 or initial:
         return None

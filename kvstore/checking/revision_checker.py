@@ -1,25 +1,24 @@
 """Checks a history against the order that the store itself claims, in O(n log n).
 
-The header of each reply names a revision. Revisions number all writes of the store, so they provide a
-total order. That removes the hard part of a linearizability check, which is to find an order. What is
-left to check:
+Each reply's header carries a revision. Revisions number all of the store's writes, so they provide a total
+order. This removes the hard part of a linearizability check, which is finding an order. Three properties
+remain to be checked:
 
-(a) Every revision was made by exactly one write, without gaps. Two acknowledged writes with the same
-revision are a split brain. A write with an unknown outcome must explain each gap.
+(a) Every revision was created by exactly one write. Two acknowledged writes with the same revision indicate a
+split brain. Each gap must be explained by a write with an unknown outcome.
 
 (b) The order respects real time: a call that returned before another one began does not come after it.
 
-(c) Executing the operations in that order produces exactly every reply.
+(c) Executing the operations in that order reproduces every reply exactly.
 
-A write with an unknown outcome may fill a gap, or have no effect. If the caller knows the past of the
-store (`records`: a read at each revision after the run), that shows which write fills a gap. Otherwise
-the checker tries them. Either way the choice is only a witness, and is checked against (b) and (c) like
-everything else, so a store gains nothing by lying about its past. Two equal unknown requests differ only
-in the time of their call, and the earlier one fits wherever the later one does. So the checker tries only
-the earliest.
+A write with an unknown outcome may fill a gap or have no effect. If the caller supplies the store's past
+(`records`: a read at each revision after the run), it shows which write fills a gap. Otherwise the checker
+tries each candidate. Either way the choice is only a witness and is checked against (b) and (c) like
+everything else, so a store gains nothing by lying about its past. Two identical unknown requests differ only
+in their call time, and the earlier fits wherever the later does, so the checker tries only the earliest.
 
-It cannot find what no client saw. A lost write shows only if somebody reads afterwards, so each run ends
-with a linearizable read of all keys.
+The checker cannot find faults that no client observed. A lost write shows only in a later read, so each run
+ends with a linearizable read of all keys.
 """
 
 from __future__ import annotations
@@ -49,10 +48,10 @@ from kvstore.checking.history import (
 CHOICES_MAX = 200_000
 """The checker gives up after trying this many ways to fill the gaps."""
 REPLAYED_MAX = 1_000_000
-"""Limit for revisions that are replayed because of other choices."""
+"""The maximum number of revisions replayed during backtracking."""
 CANDIDATES_MAX = 2_000_000
-"""Limit for writes that are considered for gaps, which takes some ten seconds. A run with thousands of
-unknown writes, and no record of what became of them, may have no answer in reasonable time."""
+"""The maximum number of candidate writes examined for gaps, which takes about ten seconds. A run with
+thousands of unknown writes and no record of their outcomes may not be decidable in reasonable time."""
 
 
 class Undecided(Exception):
@@ -81,11 +80,11 @@ def check_revisions(
     records: Mapping[int, Mapping[bytes, bytes | None]] | None = None,
     external: Mapping[int, Effects] | None = None,
 ) -> list[Violation]:
-    """Return what is wrong with the history; an empty list if it is correct.
+    """Return the history's violations; the list is empty if the history is correct.
 
-    `first_revision` and `initial` describe the store when the run began. `records`: the changes of each
-    revision according to the store (None for a deleted key); the checker tries out revisions that are
-    missing. `external`: the revisions that writers outside the history made, which are taken as given.
+    `first_revision` and `initial` describe the store at the start of the run. `records` holds each revision's
+    changes according to the store (None for a deleted key); the checker searches where a record is missing.
+    `external` holds the revisions created by writers outside the history, which are taken as given.
     Raises ValueError if a process has two calls outstanding, and Undecided at CHOICES_MAX.
     """
     check_processes(operations)
@@ -109,7 +108,7 @@ def check_revisions(
 
 
 def missing_revisions(operations: Sequence[Operation], *, first_revision: int = 1) -> list[int]:
-    """Return the revisions that no acknowledged write made. Writes with unknown outcomes made them."""
+    """Return the revisions that no acknowledged write created, and which are thus due to unknown writes."""
     known = [operation for operation in operations if operation.outcome == "ok"]
     last = max((operation.revision for operation in known), default=first_revision)
     made = {operation.revision for operation in known if operation.is_applied_write}
@@ -117,14 +116,13 @@ def missing_revisions(operations: Sequence[Operation], *, first_revision: int = 
 
 
 def check_processes(operations: Sequence[Operation]) -> None:
-    """Raise ValueError if a process has more than one call outstanding, which the rules of histories
-    forbid."""
+    """Raise ValueError if a process has more than one call outstanding, which is invalid in a history."""
     by_process: dict[int, list[Operation]] = defaultdict(list)
     for operation in operations:
         by_process[operation.process].append(operation)
-    for process, own in by_process.items():
-        own.sort(key=lambda operation: operation.call_ns)
-        for before, after in pairwise(own):
+    for process, calls in by_process.items():
+        calls.sort(key=lambda operation: operation.call_ns)
+        for before, after in pairwise(calls):
             if before.return_ns is None or before.return_ns > after.call_ns:
                 where = f"line {after.line}" if after.line else f"call {after.id}"
                 raise ValueError(f"{where}: process {process} called again {_too_early(before)}")
@@ -134,8 +132,8 @@ def _too_early(before: Operation) -> str:
     if before.return_ns is not None:
         return f"before its call {before.id} had returned; it has one outstanding at a time"
     is_ended = bool(before.error) or before.gave_up_ns is not None
-    what = "after `info`" if is_ended else "after a call that has no end"
-    return f"{what} (its call {before.id}); give it a new number"
+    when = "after `info`" if is_ended else "after a call that has no end"
+    return f"{when} (its call {before.id}); give it a new number"
 
 
 def _has_delete(operation: Operation) -> bool:
@@ -158,7 +156,7 @@ def _writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], list[Vio
 
 
 def _real_time(known: Sequence[Operation]) -> list[Violation]:
-    """Sweep over calls in time, holding the highest revision that any call had returned by then."""
+    """Check real-time order by sweeping over the calls and tracking the highest revision returned so far."""
     returned = sorted(known, key=lambda operation: operation.return_ns or 0)
     newest: Operation | None = None
     violations: list[Violation] = []
@@ -187,7 +185,7 @@ class _Choice:
 
     revision: int
     state: dict[bytes, Kv]
-    """Before the gap."""
+    """The state before the gap."""
     candidates: list[Operation]
     chosen: Operation | None = None
 
@@ -209,16 +207,16 @@ class _Search:
     values: set[bytes] | None = None
     """Every value that was written, computed on first use."""
     by_value: dict[bytes, list[Operation]] = field(default_factory=lambda: defaultdict(list))
-    """The unknown writes by what they would write."""
+    """The unknown writes, indexed by the values that they would write."""
     without_value: list[Operation] = field(default_factory=list)
     pinned: dict[int, Operation] = field(default_factory=dict)
-    """The unknown write that made a revision, where a reply reveals it by showing its value with its
-    mod_revision."""
+    """Maps a revision to the unknown write that created it, where a reply reveals the write's value together
+    with its mod_revision."""
     looked_at: int = 0
     replayed: int = 0
     revisions: list[int] = field(default_factory=list)
     returns_ns: list[int] = field(default_factory=list)
-    """returns_ns[i]: first return of any operation answered at revisions[i] or above."""
+    """returns_ns[i]: the earliest return time of any operation answered at revisions[i] or above."""
 
     def run(self, state: dict[bytes, Kv]) -> Violation | None:
         for operation in self.known:
@@ -248,7 +246,7 @@ class _Search:
                 if self.replayed > last + REPLAYED_MAX:
                     raise Undecided(f"{REPLAYED_MAX} revisions replayed while backtracking over gaps")
             elif failure.kind == "phantom":
-                return failure  # no choice for a gap explains a value that nobody writes
+                return failure  # no choice for a gap explains a value that no call writes
             else:
                 if self.furthest is None or revision >= self.furthest[0]:
                     self.furthest = (revision, failure)
@@ -289,7 +287,7 @@ class _Search:
         return self._write(writer, revision, state) or self._read_at(revision, state)
 
     def _next_choice(self) -> _Choice | None:
-        """Backtrack to the next untried candidate: of the last gap first, then of those before it."""
+        """Backtrack to the next untried candidate, starting with the most recent gap."""
         while self.choices:
             choice = self.choices[-1]
             if choice.chosen is not None:
@@ -327,15 +325,15 @@ class _Search:
         return sorted(earliest.values(), key=lambda operation: -operation.call_ns)
 
     def _pin(self) -> None:
-        """Infer from the replies which unknown write made a revision. A value that only one call writes can
-        have come from it alone; were it made elsewhere, that reply would be wrong anyway."""
+        """Infer from replies which unknown write created a revision. A value with a single writer must come
+        from that writer, and placing the write at any other revision would contradict the reply."""
         if not self.unknown:
             return
         written = written_values(operation.request for operation in self.known)
         sole = {
             value: writers[0]
             for value, writers in self.by_value.items()
-            if value  # a read of keys only shows every value as empty
+            if value  # a keys-only read shows every value as empty
             and len(writers) == 1
             and value not in written
             and value not in self.initial_values
@@ -351,7 +349,7 @@ class _Search:
         self.used.update(writer.id for writer in self.pinned.values())
 
     def _fitting(self, revision: int) -> Sequence[Operation]:
-        """Return the unknown writes that may have left the record of `revision`. Without this, the search
+        """Return the unknown writes that may match the record of `revision`. Without this filter, the search
         would be quadratic in their number."""
         record = self.records.get(revision)
         if record is None:
@@ -366,13 +364,13 @@ class _Search:
 
     def _unexplained(self, revision: int) -> Violation:
         record = self.records.get(revision)
-        what = f", which changed {', '.join(map(data_text, sorted(record)))}," if record else ""
-        text = f"revision {revision}{what} is explained by no call of this history"
+        changed = f", which changed {', '.join(map(data_text, sorted(record)))}," if record else ""
+        text = f"revision {revision}{changed} is explained by no call of this history"
         return Violation("gap", text, self._around(revision))
 
     def _around(self, revision: int) -> tuple[Operation, ...]:
-        """Return the calls that were answered last below `revision` and first from it on: the writes, if they
-        are known. What made it took effect between the call of the one and the return of the other."""
+        """Return calls answered at the nearest revisions below and at or above `revision`, preferring writes.
+        The missing write took effect between the first call's start and the second call's return."""
         position = bisect_left(self.revisions, revision)
         around = []
         for place in (position - 1, position):
@@ -418,10 +416,10 @@ class _Search:
 
 
 def stale_reads(operations: Sequence[Operation], others: Mapping[int, Effects]) -> list[Operation]:
-    """Return the serializable reads that were stale, which is no violation: they would have had another
-    result at a revision that was acknowledged before they began.
+    """Return the stale serializable reads, which are not violations. A read is stale if it would have had a
+    different result at a revision that was acknowledged before it began.
 
-    The history must have passed `check_revisions`. `others` has the changes that none of its responses shows.
+    The history must have passed `check_revisions`. `others` holds the changes that no response shows.
     """
     known = sorted(
         (each for each in operations if each.outcome == "ok"), key=lambda each: each.return_ns or 0

@@ -1,4 +1,4 @@
-"""Reads a file with all keys, as `quorumlog get --from-key '' -o json` or etcdctl prints them."""
+"""Reads a dump of all keys, as printed by `quorumlog get --from-key '' -o json` or by etcdctl."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorumlog._text.files import decoded, parse
 
 
 class StateUnreadable(ValueError):
-    """The file is not a read of all keys, and must be made again."""
+    """The file is not a complete dump of all keys and must be recreated."""
 
 
 def parse_state(text: bytes, name: str) -> State:
@@ -33,7 +33,7 @@ def parse_state(text: bytes, name: str) -> State:
 def _kv(fields: Fields) -> Kv:
     return Kv(
         fields.base64("key"),
-        fields.base64("value", b""),  # what is empty or zero is left out, as etcd does
+        fields.base64("value", b""),  # as in etcd, empty and zero fields are omitted
         fields.number("create_revision"),
         fields.number("mod_revision"),
         fields.number("version"),

@@ -2,8 +2,8 @@
 
 history_timeline.py converts a history into such a timeline.
 
-Every text may come from anybody: it is escaped in the page, and the script uses it as text only. The page may
-load nothing and run nothing but its own script, which its Content-Security-Policy names by hash.
+All text is untrusted: it is escaped in the page, and the script only treats it as text. The page's
+Content-Security-Policy forbids loading anything, and allows only its own script, identified by hash.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _POLICY: Final = (
 
 
 class Span(NamedTuple):
-    """Something with a duration. Spans in one lane must not overlap."""
+    """An activity with a duration. Spans in one lane must not overlap."""
 
     lane: int
     start_ns: int
@@ -36,7 +36,7 @@ class Span(NamedTuple):
     title: str
     text: str = ""
     is_light: bool = False
-    """Drawn thinner: a read among writes."""
+    """Whether to draw the span thinner, as for a read among writes."""
 
 
 class Moment(NamedTuple):
@@ -47,7 +47,7 @@ class Moment(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A fault, and the spans that show it, by their position in the list. The page marks them."""
+    """A fault and the indexes of the spans involved, which the page highlights."""
 
     kind: str
     text: str
@@ -63,7 +63,7 @@ class Verdict(NamedTuple):
 
 
 class Note(NamedTuple):
-    """A row of the table below the picture."""
+    """A row of the table below the chart."""
 
     name: str
     status: str
@@ -76,7 +76,7 @@ class Timeline:
     verdict: Verdict
     lead: str = ""
     facts: Sequence[tuple[str, str]] = ()
-    """(label, number) for the tiles on top."""
+    """The (label, number) pairs for the tiles at the top."""
     lanes: Sequence[str] = ()
     spans: Sequence[Span] = ()
     moments: Sequence[Moment] = ()
@@ -86,7 +86,7 @@ class Timeline:
 
 
 def render(timeline: Timeline) -> str:
-    """Return the page."""
+    """Return the timeline as an HTML page."""
     policy = _POLICY.format(script=_hash_of(SCRIPT), style=_hash_of(STYLE))
     return f"""<!DOCTYPE html>
 <html lang="en">
@@ -177,9 +177,9 @@ def _data(timeline: Timeline) -> str:
     spans = [timeline.spans[i] for i in order]
     faults: list[dict[str, Any]] = []
     for fault in timeline.faults:
-        own = sorted(place[i] for i in fault.spans if i in place)
-        at_ns = max((spans[i].start_ns for i in own), default=end_ns) - origin_ns
-        shape = {"text": f"{fault.kind}: {fault.text}", "spans": own, "at": at_ns}
+        positions = sorted(place[i] for i in fault.spans if i in place)
+        at_ns = max((spans[i].start_ns for i in positions), default=end_ns) - origin_ns
+        shape = {"text": f"{fault.kind}: {fault.text}", "spans": positions, "at": at_ns}
         if fault.between is not None:
             low_ns, high_ns = (min(max(ns, origin_ns), end_ns) - origin_ns for ns in fault.between)
             shape.update(between=[low_ns, high_ns], at=(low_ns + high_ns) // 2)
@@ -200,7 +200,7 @@ def _data(timeline: Timeline) -> str:
         "marks": [{"at": one.at_ns - origin_ns, "text": one.text} for one in timeline.moments],
         "faults": faults,
     }
-    text = json.dumps(data, separators=(",", ":"))  # ASCII: no separator that only some parsers know
+    text = json.dumps(data, separators=(",", ":"))  # ASCII only: parsers disagree on Unicode separators
     return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
 
 

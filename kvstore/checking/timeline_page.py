@@ -1,4 +1,4 @@
-"""The style and the script of the page that timeline.py renders. The script draws on two canvases."""
+"""The CSS and JavaScript for the page that timeline.py renders. The script draws on two canvases."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ SCRIPT: Final = r"""
     requestAnimationFrame(() => { pending = false; drawOverview(); drawLanes(); });
   }
 
-  // How many calls began in each column, by outcome.
+  // The number of calls that started in each column, by outcome.
   let columns = null;
   function drawOverview() {
     const pen = fit(over, width, OVER), inner = Math.max(1, Math.floor(width - gutter - PAD));
@@ -303,7 +303,7 @@ SCRIPT: Final = r"""
     pen.restore();
   }
 
-  // Nobody knows when it took effect, if it did: it stays open to the right.
+  // The call may take effect at any later time, so its span is drawn open to the right.
   function drawOpenEnd(pen, px, y) {
     pen.beginPath(); pen.moveTo(px + 2, y + 7); pen.lineTo(px + 7, y + 12); pen.lineTo(px + 2, y + 17);
       pen.stroke();

@@ -1,7 +1,7 @@
 """Runs all checks on a history. The result of each is correct, wrong or not decided.
 
-"Not decided" is a result of its own. A check that reached its limit, or had no evidence, proved nothing. If
-you counted it as a pass, you would miss the fault that made the history hard to check.
+"Not decided" is a distinct result. A check that reached its limit or had no evidence proved nothing, and
+counting it as a pass would hide the fault that made the history hard to check.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ class Check(NamedTuple):
     name: str
     status: Status
     text: str
-    """What was checked, or why nothing was decided."""
+    """A description of what was checked, or of why the check was inconclusive."""
     violations: tuple[Violation, ...] = ()
 
 
 @dataclass(slots=True)
 class Evidence:
-    """The evidence besides the history. All of it was collected after the last call had ended."""
+    """Evidence other than the history, all collected after the last call completed."""
 
     states: Sequence[State] = ()
     hashes: Sequence[NodeHash] = ()
@@ -66,20 +66,20 @@ class Report:
 
     @property
     def status(self) -> Status:
-        found = {check.status for check in self.checks}
-        if "wrong" in found:
+        statuses = {check.status for check in self.checks}
+        if "wrong" in statuses:
             return "wrong"
-        return "not decided" if "not decided" in found else "correct"
+        return "not decided" if "not decided" in statuses else "correct"
 
     @property
     def violations(self) -> list[Violation]:
-        """Each violation once, even if two checks found it."""
-        found: dict[object, Violation] = {}
+        """All violations, deduplicated across checks."""
+        unique: dict[object, Violation] = {}
         for check in self.checks:
             for violation in check.violations:
                 ids = tuple(operation.id for operation in violation.operations)
-                found.setdefault((violation.kind, ids or violation.text), violation)
-        return list(found.values())
+                unique.setdefault((violation.kind, ids or violation.text), violation)
+        return list(unique.values())
 
     @property
     def hint(self) -> str:
@@ -115,7 +115,7 @@ def check_history(
     if evidence.logs:
         announce("looking for each write in the logs")
         report.resolution = resolve(
-            [one for one in operations if not leases_of(one.request)],  # the logs' readers leave those out
+            [one for one in operations if not leases_of(one.request)],  # log readers omit leased writes
             evidence.logs,
             has_all_voters=evidence.has_all_voters,
             has_quorum=evidence.has_quorum,
@@ -126,32 +126,32 @@ def check_history(
             records_of(report.resolution, history.first_revision, history.initial), operations
         )
         report.checks.append(_logs_check(history, report.resolution, evidence))
-    known = replace(history, operations=list(operations))
+    resolved = replace(history, operations=list(operations))
     announce("following the revisions")
     with_states = [
         *operations,
         *lease_ends(operations, history.initial.values()),
         *_reads(operations, evidence.states, history.initial.values()),
     ]
-    report.checks.append(_revisions_check(known, with_states, records))
+    report.checks.append(_revisions_check(resolved, with_states, records))
     announce("looking for every acknowledged write")
-    found = check_acknowledged(known, evidence.states)
-    what = "every value shown, and what is there at the end" if evidence.states else "every value shown"
-    report.checks.append(_check("acknowledged", what, found))
+    violations = check_acknowledged(resolved, evidence.states)
+    summary = "every value shown, and what is there at the end" if evidence.states else "every value shown"
+    report.checks.append(_check("acknowledged", summary, violations))
     report.checks += _watch_and_lease_checks(history)
     if with_wgl:
-        report.checks.append(_linearizability_check(known, steps_max, announce))
+        report.checks.append(_linearizability_check(resolved, steps_max, announce))
     if len(evidence.states) > 1:
-        what = f"what {len(evidence.states)} members hold"
-        report.checks.append(_check("equal states", what, check_states(evidence.states)))
+        summary = f"what {len(evidence.states)} members hold"
+        report.checks.append(_check("equal states", summary, check_states(evidence.states)))
     if len(evidence.hashes) > 1:
         report.checks.append(_hashes_check(evidence.hashes))
     return report
 
 
 def _can_be_replayed(operation: Operation, first_revision: int) -> bool:
-    """Whether the replay of all writes gives the answer to a call. A stale read may show data from before the
-    history."""
+    """Return whether replaying all writes determines a call's response. A stale read may return data from
+    before the history began."""
     if isinstance(operation.request, LeaseRequest):
         return False
     is_known = operation.outcome == "ok"
@@ -163,8 +163,8 @@ def _watch_and_lease_checks(history: History) -> Iterator[Check]:
     if replies:
         written = written_values(one.request for one in operations)
         written |= {kv.value for kv in history.initial.values()}
-        what = f"{len({one.id for one in replies})} watches, {len(replies)} replies"
-        yield _check("watches", what, check_watches(replies, operations, written))
+        summary = f"{len({one.id for one in replies})} watches, {len(replies)} replies"
+        yield _check("watches", summary, check_watches(replies, operations, written))
     count = sum(isinstance(one.request, LeaseRequest) for one in operations)
     if count or any(leases_of(one.request) for one in operations):
         yield _check("leases", f"{count} grants, renewals and ends", check_leases(operations, replies))
@@ -187,8 +187,8 @@ def _logs_check(history: History, resolution: Resolution, evidence: Evidence) ->
     if resolution.missing:
         text += f"; {resolution.missing} acknowledged writes are in none of them"
         writes = sum(one.outcome == "ok" and one.is_applied_write for one in history.operations)
-        # Compacted or later entries may have them. But if the logs have nothing at all, they belong to
-        # another store.
+        # Compacted or later entries may contain them. If every write is missing, the logs belong to another
+        # store.
         if not resolution.violations and (not evidence.has_all_voters or resolution.missing == writes):
             return Check("logs", "not decided", text)
     return _check("logs", text, resolution.violations)
@@ -215,7 +215,7 @@ def _linearizability_check(history: History, steps_max: int, announce: Progress)
         announce(f"searching for an order: key {number + 1} of {count}")
 
     try:
-        found = check_linearizable(
+        violations = check_linearizable(
             [*history.operations, *key_ends(history.operations, history.initial.values())],
             initial=history.initial,
             steps_max=steps_max,
@@ -225,21 +225,21 @@ def _linearizability_check(history: History, steps_max: int, announce: Progress)
         return Check("search", "not decided", str(error))
     except ValueError as error:
         return Check("search", "not decided", f"a call cannot be split into single keys: {error}")
-    return _check("search", "an order for each key, by times and values alone", found)
+    return _check("search", "an order for each key, by times and values alone", violations)
 
 
 def _hashes_check(hashes: Sequence[NodeHash]) -> Check:
     try:
-        found = check_hashes(hashes)
+        violations = check_hashes(hashes)
     except Undecided as error:
         return Check("equal hashes", "not decided", str(error))
-    return _check("equal hashes", f"{len(hashes)} members at revision {hashes[0].revision}", found)
+    return _check("equal hashes", f"{len(hashes)} members at revision {hashes[0].revision}", violations)
 
 
 def _reads(
     operations: Sequence[Operation], states: Sequence[State], initial: Iterable[Kv]
 ) -> Iterator[Operation]:
-    """Return the final states as reads of all keys, which the replay must reproduce too. If the history has
+    """Yield the final states as reads of all keys, which the replay must also reproduce. If the history has
     no leases, the leases of these keys are ignored."""
     has_leases = any(kv.lease for kv in initial) or any(leases_of(one.request) for one in operations)
     times = [one.call_ns for one in operations]
@@ -264,8 +264,8 @@ def _reads(
 def _if_consistent(
     records: Mapping[int, Mapping[bytes, bytes | None]] | None, operations: Sequence[Operation]
 ) -> Mapping[int, Mapping[bytes, bytes | None]] | None:
-    """Return the replay of the logs if it agrees with each acknowledged put. If not, something is wrong, and
-    it is for the checks to say what; a wrong witness would have them accuse the wrong call."""
+    """Return the log replay if it agrees with every acknowledged put. Otherwise leave the diagnosis to the
+    checks: a wrong witness would make them blame the wrong call."""
     if records is None:
         return None
     for operation in operations:

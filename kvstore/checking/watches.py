@@ -1,7 +1,7 @@
-"""Checks that watches received every change of their keys, in order and once, and each revision as a whole.
+"""Checks that watches received every change to their keys exactly once, in order, and in whole revisions.
 
-What happened is known from the acknowledged writes and from all watches together. Each violation names the
-two answers that contradict each other.
+The actual changes are reconstructed from the acknowledged writes and all watches combined. Each violation
+names the two responses that contradict each other.
 """
 
 from __future__ import annotations
@@ -34,37 +34,37 @@ def changes_of(reply: Operation) -> tuple[Change, ...]:
 
 
 def by_watch(replies: Iterable[Operation]) -> list[list[Operation]]:
-    """Return the replies of each watch."""
-    found: dict[int, list[Operation]] = defaultdict(list)
+    """Group the replies by watch."""
+    groups: dict[int, list[Operation]] = defaultdict(list)
     for reply in replies:
-        found[reply.id].append(reply)
-    return list(found.values())
+        groups[reply.id].append(reply)
+    return list(groups.values())
 
 
 def check_watches(
     replies: Sequence[Operation], operations: Sequence[Operation], written: set[bytes]
 ) -> list[Violation]:
-    """Return what is wrong, at most one violation of each watch and kind: event-order, doubled-event,
-    divided-revision, wrong-event, phantom, lost-event. `written`: all values that anybody wrote."""
-    known = _Known(operations)
+    """Return at most one violation per watch: event-order, doubled-event, divided-revision, wrong-event,
+    phantom or lost-event. `written` is the set of all values written by any client."""
+    known = _KnownChanges(operations)
     violations: list[Violation] = []
     in_order: list[list[Operation]] = []
-    for own in by_watch(replies):
-        found = next(_order_violations(own), None) or next(_contradictions(own, known, written), None)
-        if found is not None:
-            violations.append(found)
+    for group in by_watch(replies):
+        violation = next(_order_violations(group), None) or next(_contradictions(group, known, written), None)
+        if violation is not None:
+            violations.append(violation)
         else:
-            in_order.append(own)
-    violations += (found for own in in_order if (found := known.first_missing(own)) is not None)
+            in_order.append(group)
+    violations += (violation for group in in_order if (violation := known.first_missing(group)) is not None)
     return violations
 
 
-def _order_violations(own: Sequence[Operation]) -> Iterator[Violation]:
-    """Yield what is wrong with the replies of one watch alone."""
+def _order_violations(replies: Sequence[Operation]) -> Iterator[Violation]:
+    """Yield the violations that are evident from one watch's replies alone."""
     received: dict[tuple[int, bytes], Operation] = {}
-    newest = own[0]
+    newest = replies[0]
     revision = 0
-    for reply in own:
+    for reply in replies:
         for change in changes_of(reply):
             before = received.setdefault((change.revision, change.key), reply)
             if before is not reply:
@@ -78,9 +78,11 @@ def _order_violations(own: Sequence[Operation]) -> Iterator[Violation]:
             newest, revision = reply, change.revision
 
 
-def _contradictions(own: Sequence[Operation], known: _Known, written: set[bytes]) -> Iterator[Violation]:
+def _contradictions(
+    replies: Sequence[Operation], known: _KnownChanges, written: set[bytes]
+) -> Iterator[Violation]:
     """Record the events that a watch received, and yield those that contradict other evidence."""
-    for reply in own:
+    for reply in replies:
         for change in changes_of(reply):
             other = known.contradiction(change, reply)
             if other is not None:
@@ -90,19 +92,19 @@ def _contradictions(own: Sequence[Operation], known: _Known, written: set[bytes]
 
 
 class _Fact(NamedTuple):
-    """A change that happened."""
+    """A change known to have happened, and the operation that shows it."""
 
     value: bytes | None
     source: Operation
 
 
-class _Known:
+class _KnownChanges:
     """All changes that are known from acknowledged writes and from watches."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         self._by_key: dict[bytes, dict[int, _Fact]] = defaultdict(dict)
         self._whole: dict[int, tuple[Operation, frozenset[bytes]]] = {}
-        """By revision: its write and its keys, if the response shows them all."""
+        """Maps a revision to its write and changed keys, if the response lists them all."""
         for operation in operations:
             if operation.outcome == "ok" and operation.is_applied_write and operation.result is not None:
                 effects, is_whole = _effects(operation.request, operation.result)
@@ -112,8 +114,7 @@ class _Known:
                     self._whole[operation.revision] = operation, frozenset(effects)
 
     def contradiction(self, change: Change, reply: Operation) -> Operation | None:
-        """Return the operation that contradicts `change`. If there is none, record the change and return
-        None."""
+        """Return the operation that contradicts `change`, or else record the change and return None."""
         if change.revision in self._whole:
             writer, keys = self._whole[change.revision]
             if change.key not in keys:
@@ -121,24 +122,24 @@ class _Known:
         fact = self._by_key[change.key].setdefault(change.revision, _Fact(change.value, reply))
         return fact.source if fact.value != change.value else None
 
-    def first_missing(self, own: Sequence[Operation]) -> Violation | None:
+    def first_missing(self, replies: Sequence[Operation]) -> Violation | None:
         """Return the first change that a watch missed, although it received later ones."""
-        watch = own[0].request
+        watch = replies[0].request
         assert isinstance(watch, Watch)
-        received = {(change.revision, change.key) for reply in own for change in changes_of(reply)}
+        received = {(change.revision, change.key) for reply in replies for change in changes_of(reply)}
         missing = [
             (revision, key)
             for key in self._keys(watch)
             for revision in self._by_key[key]
-            if watch.start_revision <= revision <= own[-1].revision and (revision, key) not in received
+            if watch.start_revision <= revision <= replies[-1].revision and (revision, key) not in received
         ]
         if not missing:
             return None
         revision, key = min(missing)
         source = self._by_key[key][revision].source
-        passed = next(reply for reply in own if reply.revision >= revision)
-        what = "delete" if self._by_key[key][revision].value is None else "put"
-        text = f"the {what} of {data_text(key)} at revision {revision} is missing"
+        passed = next(reply for reply in replies if reply.revision >= revision)
+        kind = "delete" if self._by_key[key][revision].value is None else "put"
+        text = f"the {kind} of {data_text(key)} at revision {revision} is missing"
         return Violation("lost-event", text, (source, passed))
 
     def _keys(self, watch: Watch) -> list[bytes]:
@@ -149,7 +150,7 @@ class _Known:
 
 
 def _effects(request: Request, result: Result) -> tuple[dict[bytes, bytes | None], bool]:
-    """Return the changes that the answer to a write shows, and whether these are all."""
+    """Return the changes that a write's response shows, and whether they are complete."""
     if isinstance(request, Put):
         return {request.key: request.value}, True
     if isinstance(request, Delete):
