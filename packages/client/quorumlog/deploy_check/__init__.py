@@ -1,7 +1,7 @@
-"""The command `quorumlog check-deploy`, which replays a service's open workflows with new code.
+"""The `quorumlog check-deploy` command, which replays a service's open workflows against new code.
 
-It runs no step. The replays happen in *replayers*: child processes that import the service.
+No steps are run. Replays take place in *replayers*: child processes that import the service.
 
-Python runs a function's `finally` and `__exit__` when it is cancelled or collected. So a replayer keeps every
-workflow that it has replayed, and ends with `os._exit` once it has many. The next one goes on from there.
+Python runs a function's `finally` and `__exit__` on cancellation or garbage collection. To avoid that, a
+replayer keeps its workflows alive and calls `os._exit` once it holds too many. A new replayer then continues.
 """

@@ -1,10 +1,10 @@
-"""The command `quorumlog check-deploy`: its arguments and its exit status.
+"""Arguments and exit status of the `quorumlog check-deploy` command.
 
-It also works without the server, as `python -m quorumlog check-deploy`, so it imports nothing from its
-command line.
+The command also works without the server, as `python -m quorumlog check-deploy`, so it imports nothing from
+the server's CLI.
 
-This process imports no code of the service. It runs replayers until every open workflow has a verdict. Many
-workflows are divided into two shares by a hash of their ids. Each share has one replayer at a time.
+This process imports none of the service's code. It runs replayers until every open workflow has a verdict.
+Large workloads are split into two shares by a hash of the workflow id, each with one replayer at a time.
 """
 
 from __future__ import annotations
@@ -60,14 +60,14 @@ _UNKNOWN_SERVICE: Final = (
 )
 
 FAILURES_MAX: Final = 3
-"""Once so many workflows of a function have hung or crashed, its others are not tried. Each takes seconds."""
+"""Skip a function's remaining workflows after this many hangs or crashes, each of which takes seconds."""
 EVENT_BYTES_MAX: Final = 16 << 20
 
 _CRASHED: Final = "its code outside steps has ended or blocked the process. Use --verbose to see why"
 
 
 def main(arguments: Sequence[str], program: str) -> int:
-    """Run the command, and return the exit status. `program` is how users call it."""
+    """Run the command and return its exit status. `program` is the name under which it was invoked."""
     args, report, is_usage = build_parser(program).parse_args(arguments), Report(), False
     try:
         asyncio.run(check(Job(args.workflows, args.timeout, args.function), report, is_verbose=args.verbose))
@@ -129,11 +129,11 @@ async def check(job: Job, report: Report, *, is_verbose: bool) -> None:
 
 
 class _Share:
-    """The workflows of one job."""
+    """Runs replayers until all workflows of one job are checked."""
 
     def __init__(self, job: Job, report: Report, tasks: asyncio.TaskGroup, *, is_verbose: bool) -> None:
         self._job = job
-        """What is left to do."""
+        """The remaining work."""
         self._report = report
         self._tasks = tasks
         self._is_verbose = is_verbose
@@ -146,10 +146,10 @@ class _Share:
                 await self._follow(events)
 
     async def _follow(self, events: AsyncGenerator[Mapping[str, Any]]) -> None:
-        """Take the events of one replayer.
+        """Process the events of one replayer.
 
-        A hang or a crash counts only for its first replay. A later one may wait for a lock that a frozen
-        workflow holds, so it is repeated as the first of the next replayer.
+        A hang or crash counts only in the replayer's first replay. A later replay may be blocked on a lock
+        held by a frozen workflow, so the next replayer retries it first.
         """
         replays, is_loaded = 0, False
         unfinished: Mapping[str, Any] | None = None
@@ -178,8 +178,8 @@ class _Share:
             abandoned = [name for name, count in self._failures.items() if count >= FAILURES_MAX]
             self._job = self._job._replace(abandoned=abandoned)
         elif not (replays or self._is_finished):
-            what = "reading the workflows" if is_loaded else f"importing {self._job.target}"
-            raise CheckFailed(f"{what} has hung or crashed. Use --verbose to see why", is_usage=not is_loaded)
+            task = "reading the workflows" if is_loaded else f"importing {self._job.target}"
+            raise CheckFailed(f"{task} has hung or crashed. Use --verbose to see why", is_usage=not is_loaded)
 
     def _divide(self, shares: int) -> None:
         """Keep the first share, and start the others."""
@@ -196,7 +196,7 @@ class _Share:
 
 
 async def _events_of_replayer(job: Job, *, is_verbose: bool) -> AsyncGenerator[Mapping[str, Any]]:
-    """Start a replayer, and yield its events. It has its own session, so Ctrl-C does not reach it."""
+    """Start a replayer and yield its events. It runs in its own session, so Ctrl-C does not reach it."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-c", f"from {__package__}.replayer import main; main()", json.dumps(job)),
         stdin=subprocess.DEVNULL,
@@ -209,7 +209,7 @@ async def _events_of_replayer(job: Job, *, is_verbose: bool) -> AsyncGenerator[M
     assert process.stdout is not None
     try:
         async for line in process.stdout:
-            if line.endswith(b"}\n"):  # otherwise it has died while it wrote
+            if line.endswith(b"}\n"):  # otherwise the replayer died mid-write
                 yield json.loads(line)
     finally:
         if not process.stdout.at_eof():

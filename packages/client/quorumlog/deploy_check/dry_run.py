@@ -1,7 +1,7 @@
 """Replays one workflow with the real engine, up to the point at which a worker would act or wait.
 
-No attempt of a step or a compensation begins. What the engine appends is dropped, and since a function gets
-only what comes back from the journal, it never gets beyond the journal's end.
+No step or compensation is attempted. The engine's appends are dropped, and since a function only sees results
+that come back from the journal, it never runs past the journal's end.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Freezer:
 
 FREEZER: Final[ContextVar[Freezer | None]] = ContextVar("freezer", default=None)
 _WITHHELD: Final[list[object]] = []
-"""The callbacks of frozen code. One may be the last reference to a task."""
+"""The callbacks of frozen code, kept because they may hold the last reference to a task."""
 
 
 def _unless_frozen(callback: Callable[..., object], *args: object) -> None:
@@ -74,7 +74,7 @@ async def forever() -> NoReturn:
 
 
 class _Selector(selectors.DefaultSelector):
-    """Tells when its loop has nothing to do but wait."""
+    """A selector that reports when its loop is idle."""
 
     on_idle: Callable[[], None] | None = None
 
@@ -93,11 +93,11 @@ class FreezingLoop(asyncio.SelectorEventLoop):
         self._start_thread()
 
     def when_idle(self, callback: Callable[[], None] | None) -> None:
-        """From now on, call `callback` whenever no task is ready. It must not make one ready."""
+        """Call `callback` whenever no task is ready. The callback must not make a task ready."""
         self._idle_selector.on_idle = callback
 
     def park(self) -> NoReturn:
-        """Never return, so that even running code can be frozen. A new thread takes the loop over."""
+        """Block forever, so that even running code can be frozen. A new thread takes over the loop."""
         if task := asyncio.current_task():
             asyncio._leave_task(self, task)
         self._thread_id = None  # or the loop would count as running
@@ -112,7 +112,7 @@ class FreezingLoop(asyncio.SelectorEventLoop):
     def _run(self) -> None:
         try:
             self.run_forever()
-        except BaseException:  # as after `sys.exit` in a workflow, which would end a worker too
+        except BaseException:  # e.g. `sys.exit` in a workflow, which would also terminate a worker
             traceback.print_exc()
         finally:
             os._exit(1)
@@ -169,22 +169,22 @@ class DryRun(Execution):
     loop: FreezingLoop
 
     def __init__(self, workflow: Answer, connection: DryConnection, settings: Settings) -> None:
-        """Prepare to replay `workflow`, which comes from the coordinator with its whole journal."""
+        """Prepare to replay `workflow`, the coordinator's response including the full journal."""
         super().__init__(workflow["gid"], _as_claimed(workflow), connection, _NoEffects(), sys.maxsize)
         self.cluster, self._settings = settings.cluster, settings
         self.verdict: Future[Verdict] = Future()
         self.reads = 0
-        """How many requests of the function wait for the coordinator."""
+        """The number of the function's pending requests to the coordinator."""
         self._freezer = Freezer()
         self._rolls_back = False
         self._unsent: Verdict | None = None
-        """The verdict if the replay cannot go on without a call that the check does not make."""
+        """The verdict to use if the replay is blocked on a call that the check withholds."""
         self._changed: dict[str, Place] = {}
-        """Where the function has asked for each step that has other data, or has lost its undo."""
+        """The call site of each step whose data changed or whose undo was removed."""
 
     @property
     def position(self) -> int:
-        """How far the replay has come."""
+        """The progress of the replay."""
         return self.replay.position if self._is_open else 0
 
     async def judge(self) -> None:
@@ -202,17 +202,17 @@ class DryRun(Execution):
             await run_workflow(self, self._settings, lambda _: forever())
 
     def give_up(self, cause: str) -> None:
-        """End without a judgement."""
+        """Conclude with the verdict `unchecked`."""
         self._conclude("unchecked", cause, self._place([tracebacks.of_caller()]))
 
     def timed_out(self, seconds: float) -> Verdict:
-        """Return the verdict on a replay that has made no progress. This is for another thread."""
+        """Return the verdict for a stalled replay. Called from another thread."""
         cause = f"its code outside steps has computed or waited for {seconds:g} s"
         stacks = chain(tracebacks.of_busy_threads(self.loop.thread), self._stacks_of_tasks())
         return self._unsent or Verdict("unchecked", cause, *self._place(stacks))
 
     async def withhold(self, call: str) -> NoReturn:
-        """Wait in place of a call of another workflow that is not in the journal."""
+        """Block instead of making an unrecorded call to another workflow."""
         cause = f"to replay its journal, a worker would {call}, which the check does not do"
         stacks = chain([tracebacks.of_caller()], self._stacks_of_tasks())
         self._unsent = self._unsent or Verdict("unchecked", cause, *self._place(stacks))
@@ -239,7 +239,7 @@ class DryRun(Execution):
     # --- where a worker would halt --------------------------------------------------------------------------
 
     def halt(self, error: Halted) -> None:
-        raised = error.__context__ or error  # the function may have left a recorded step out by raising
+        raised = error.__context__ or error  # the function may have skipped a recorded step by raising
         place = self._place([tracebacks.of_caller(), tracebacks.of_error(raised)])
         self._conclude("would_halt", text_of(error), place)
         super().halt(error)
@@ -256,14 +256,14 @@ class DryRun(Execution):
     # --- the verdict ----------------------------------------------------------------------------------------
 
     def _on_idle(self) -> None:
-        """Conclude if the function has gone as far as its journal takes it."""
+        """Conclude if the function has reached the end of its journal."""
         replay = self.replay
         if self.activity.computing or self.reads:
             return
         if replay.is_caught_up:
             is_waiting = any(not each.result.done() for each in replay.operations.values())
             if is_waiting or self._unsent or not self.tasks:
-                self._conclude(*self._judge_the_rest())
+                self._conclude(*self._judge_remainder())
         elif self._unsent:
             self._conclude("unchecked", self._unsent.cause, Place(self._unsent.file, self._unsent.line))
         elif (step := replay.blocker) and not with_external_waits([self]):
@@ -273,8 +273,8 @@ class DryRun(Execution):
             )
             self._conclude("would_halt", cause, self._place(self._stacks_of_tasks()))
 
-    def _judge_the_rest(self) -> tuple[Kind, str, Place]:
-        """Judge what lies behind the journal's end: a rollback, and the use of data that has changed."""
+    def _judge_remainder(self) -> tuple[Kind, str, Place]:
+        """Judge what could happen after the journal's end: a rollback, or the use of changed data."""
         is_undoing = self._rolls_back or self.replay.has_rollback
         if is_undoing or self.actions.rewind:
             if problem := self._check_compensations(only_later=not is_undoing):
@@ -290,7 +290,7 @@ class DryRun(Execution):
         return "passed", "", Place()
 
     def _check_compensations(self, *, only_later: bool) -> tuple[str, Place] | None:
-        """Return why and where a rollback would halt, or with `only_later` a rewind."""
+        """Return why and where a rollback (or a rewind, with `only_later`) would halt."""
         rollback = self._rollback()
         step = next(filter(self._has_lost_undo, self.replay.operations.values()), None)
         try:
@@ -325,7 +325,7 @@ class DryRun(Execution):
 
 
 def _as_claimed(workflow: Answer) -> Answer:
-    """Return the answer to a claim, without what does not depend on the code: timers, holds and health."""
+    """Return a claim response, omitting state unrelated to the code: timers, holds and health."""
     claim = workflow["claim"] + 1
     entries = [*workflow["entries"], Entry("claim", start=claim).to_json()]
     kept = {name: value for name, value in workflow.items() if name not in ("timer_ms", "holds")}

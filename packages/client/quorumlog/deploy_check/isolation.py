@@ -1,7 +1,7 @@
-"""Read-only access to the coordinator, for a replayer and for the service's own workers and clients in it.
+"""Read-only access to the coordinator for a replayer and for the service's workers and clients inside it.
 
-A module may open its worker when it is imported, and a function may call another workflow. So in this process
-no worker starts, and all clients only read. The classes are patched, since their instances are the service's.
+A module may open its worker at import time, and a function may call another workflow. This process therefore
+starts no workers and makes all clients read-only. It patches classes, since the service owns the instances.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .dry_run import CURRENT, forever
 from .verdicts import CheckFailed
 
 OPENED_IN: Final[dict[str, Context]] = {}
-"""For each service whose worker was opened: the context that its workflows would have."""
+"""The context in which workflows would run, for each service whose worker was opened."""
 
 _READS: Final = frozenset(("result", "progress", "history"))
 
@@ -42,7 +42,7 @@ def isolate() -> None:
 
 
 def transport_of(flows: Workflows) -> ReadOnlyTransport:
-    """Return a transport with the addresses, the token and the certificates of a worker."""
+    """Return a transport with the worker's addresses, token and certificates."""
     return ReadOnlyTransport(HttpTransport(flows._urls, flows._token, flows._settings.patience_s, flows._tls))
 
 
@@ -62,7 +62,7 @@ def _reader_of(owner: Workflows | WorkflowClient, loop: asyncio.AbstractEventLoo
 
 
 class _Reader(ServiceClient):
-    """Answers a call of another workflow if a read can, and otherwise lets the caller wait forever."""
+    """Serves calls to other workflows where a read suffices, and otherwise blocks the caller forever."""
 
     async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         try:
@@ -99,7 +99,7 @@ async def _withhold(call: str) -> NoReturn:
 
 
 class ReadOnlyTransport:
-    """Passes reads on, drops the schedules that a program declares when it starts, and refuses the rest."""
+    """Forwards reads, drops the schedules that a program declares at startup, and rejects everything else."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -131,7 +131,7 @@ async def read_page(connection: Connection, **request: object) -> Answer:
 
 
 async def with_whole_journal(connection: Connection, workflow: Answer) -> Answer:
-    """Return a workflow of a page with all its entries, or what has become of it. Raises CheckFailed."""
+    """Return a listed workflow with all its entries, or else its current state. Raises CheckFailed."""
     gid, generation, entries = workflow["gid"], workflow["generation"], [*workflow["entries"]]
     while len(entries) < workflow["length"]:
         (workflow,) = (await read_page(connection, gid=gid, seen=len(entries)))["workflows"]

@@ -1,16 +1,16 @@
-"""A child process that imports the service, and replays its workflows one after the other.
+"""A child process that imports the service and replays its workflows sequentially.
 
-It writes one JSON object per line to the command, which `event` tells apart:
+It sends the command one JSON object per line, with the type in the `event` field:
 
     loaded     the service is imported
-    listed     how many open workflows the service has, and in how many shares
-    begun      a replay begins
+    listed     the number of open workflows and of shares
+    begun      a replay started
     judged     the verdict on a workflow
-    stuck      the same for a replay that has made no progress. The process then ends
+    stuck      the verdict on a stalled replay, after which the process exits
     finished   no workflow is left
-    failed     the check cannot go on
+    failed     the check cannot continue
 
-It also ends without any of the last three once it holds too much.
+When the process reaches its resource limits, it exits without sending any of the last three events.
 """
 
 from __future__ import annotations
@@ -42,22 +42,22 @@ from .verdicts import CheckFailed, Job, Verdict
 Result = TypeVar("Result")
 
 DIVIDED_FROM: Final = 500
-"""Fewer workflows are not worth a second import of the service."""
+"""The number of workflows that justifies a second replayer, which has to import the service again."""
 WORKFLOWS_MAX: Final = 1_000
 ENTRIES_MAX: Final = 50_000
 DATA_BYTES_MAX: Final = 32 << 20
 THREADS_MAX: Final = 500
-"""A replayer takes no further workflow once it holds this much. A blocking function keeps its thread."""
+"""Limits at which a replayer stops taking workflows. Each blocking function keeps its thread."""
 SILENCE_S_MAX: Final = 120.0
-"""The longest wait for the import or for the coordinator. It also ends code that never releases the GIL."""
+"""The timeout for the import and for coordinator requests. It also stops code that never releases the GIL."""
 
 
 def main() -> NoReturn:
-    """Do the `Job` in the first argument. The process ends without any cleanup, whatever happens."""
+    """Run the `Job` given as the first argument. The process always exits without cleanup."""
     try:
         events = os.fdopen(os.dup(1), "w")
         os.dup2(2, 1)  # the service may print
-        if hasattr(os, "register_at_fork"):  # the command would wait for a child that has the pipe
+        if hasattr(os, "register_at_fork"):  # the command would wait for a child that holds the pipe
             os.register_at_fork(after_in_child=events.close)
         job, sys.argv[1:] = Job(*json.loads(sys.argv[1])), []
         try:
@@ -80,29 +80,29 @@ def _load(job: Job) -> Workflows:
     """Import the service. Raises CheckFailed."""
     isolate()
     try:
-        found = import_object(job.target)
+        target = import_object(job.target)
     except (Exception, SystemExit) as error:
         traceback.print_exc()
         file, line = tracebacks.place_in(None, [tracebacks.of_error(error)])
         where = f" ({file}:{line})" if file else ""
         raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage=True) from None
-    flows = found._flows if isinstance(found, SyncWorkflows) else found
+    flows = target._flows if isinstance(target, SyncWorkflows) else target
     if not isinstance(flows, Workflows):
         expected = "the service's Workflows or SyncWorkflows"
-        raise CheckFailed(f"{job.target} is a {type(found).__name__}, and not {expected}", is_usage=True)
+        raise CheckFailed(f"{job.target} is a {type(target).__name__}, and not {expected}", is_usage=True)
     if unknown := [name for name in job.functions if name not in flows._functions]:
         raise CheckFailed(f"{job.target} has no workflow called {unknown[0]}", is_usage=True)
-    # Journals name the module of a worker that runs as a script `__main__`.
+    # In journals, the module of a worker run as a script is named `__main__`.
     sys.modules["__main__"] = sys.modules[job.target.partition(":")[0]]
     for variable, value in OPENED_IN.get(flows._settings.service, {}).items():
         variable.set(value)
-    # `run.logger` would report what has not happened.
+    # `run.logger` would log events that never happened.
     logging.getLogger("quorumlog.workflows").disabled = True
     return flows
 
 
 class _Replayer:
-    """Replays workflows. It runs in the main thread, which stays free to notice a replay that hangs."""
+    """Replays workflows from the main thread, which stays free to detect a hung replay."""
 
     def __init__(self, job: Job, events: TextIO) -> None:
         self._job, self._events = job, events
@@ -194,9 +194,9 @@ class _Replayer:
 
 
 class _Stuck(Exception):
-    """A replay has made no progress. Its argument is the `Verdict`."""
+    """A replay has stalled. The argument is the `Verdict`."""
 
 
 def _expect_progress(seconds: float) -> None:
-    """End the process unless this is called again in time."""
+    """Arm a watchdog that exits the process unless this is called again within `seconds`."""
     faulthandler.dump_traceback_later(seconds, exit=True, file=2)

@@ -1,4 +1,4 @@
-"""Collects the verdicts of a check, groups them by cause, and shows them and the progress."""
+"""Collects verdicts, groups them by cause, and prints the progress and the final report."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from .._protocol.holds import DIFFERS
 from .verdicts import Kind, Verdict
 
 EXAMPLES_MAX: Final = 3
-"""The ids that the table shows of each group. JSON has all."""
+"""The number of ids shown per group in the table. The JSON output lists all of them."""
 TERMINAL_INTERVAL_S: Final = 0.1
 LOG_INTERVAL_S: Final = 5.0
-"""How often the progress is shown on a terminal, and elsewhere."""
+"""The intervals between progress updates on a terminal and in other output."""
 
 _LABELS: Final[Mapping[Kind, str]] = {
     "would_halt": "would halt",
@@ -46,7 +46,7 @@ class Report:
         """Whether the cluster has workers, schedules or open workflows of the service."""
         self.counts: Counter[Kind] = Counter()
         self.error = ""
-        """Why the check is incomplete, if it is."""
+        """The reason the check is incomplete, or an empty string."""
         self._groups: dict[tuple[str, Verdict], _Group] = {}
         self._expected: int | None = None
         self._is_terminal = sys.stderr.isatty()
@@ -111,7 +111,7 @@ class Report:
         }
 
     def as_text(self) -> str:
-        """Return a table with a row for each group and its cause below that, and then a summary."""
+        """Return a table with one row per group, each followed by its cause, and then a summary."""
         groups, rows = self._sorted_groups(), [["VERDICT", "COUNT", "FUNCTION", "PLACE", "WORKFLOWS"]]
         for function, verdict, ids in groups:
             place = verdict.file and f"{_relative(verdict.file)}:{verdict.line}"
@@ -131,12 +131,12 @@ class Report:
 
 
 def printable(text: str) -> str:
-    """Return a text as one line without control characters."""
+    """Return `text` on one line, without control characters."""
     return " ".join("".join(each if each.isprintable() else " " for each in text).split())
 
 
 def _without_values(cause: str, gid: str) -> str:
-    """Return what the causes of a group share. Values follow the first colon after a cause's prefix."""
+    """Return a cause without its values, which follow the first colon after the prefix."""
     text = cause.removeprefix(f"{DIFFERS}: ").removeprefix("nondeterminism: ")
     return text.partition(": ")[0].replace(f" {gid} ", " ")
 

@@ -1,4 +1,4 @@
-"""Finds the line of the service's own code at which a workflow is, or has raised an exception."""
+"""Finds the line of service code where a workflow is currently executing or raised an exception."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from ..workflows.runtime.workflow_threads import Channel, in_thread
 from .verdicts import Place
 
 Stack: TypeAlias = Iterable[tuple[FrameType, int]]
-"""Frames with their lines, innermost first."""
+"""Frames and their line numbers, innermost first."""
 
 _LIBRARIES: Final = ("<frozen ", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
 
 
 def place_in(function: object, stacks: Iterable[Stack]) -> Place:
-    """Return the first line of the service in these stacks, or else where `function` is defined."""
-    own = package_of(globals_of(function).get("__name__"))
+    """Return the first line of service code in `stacks`, or else the definition of `function`."""
+    service_package = package_of(globals_of(function).get("__name__"))
     for stack in stacks:
         for frame, line in stack:
             package, file = package_of(frame.f_globals.get("__name__")), frame.f_code.co_filename
-            if package != "quorumlog" and (package == own or not file.startswith(_LIBRARIES)):
+            if package != "quorumlog" and (package == service_package or not file.startswith(_LIBRARIES)):
                 return Place(file, line)
     code = getattr(unwrap(function), "__code__", None)
     return Place(code.co_filename, code.co_firstlineno) if code else Place()
@@ -49,10 +49,10 @@ def of_task(task: asyncio.Task[Any]) -> Stack:
     return _with_thread([(frame, frame.f_lineno) for frame in frames_of(task)][::-1])
 
 
-def of_busy_threads(of_loop: threading.Thread) -> Iterator[Stack]:
-    """Yield the stack of the event loop, and those of the blocking functions that do not wait for it."""
+def of_busy_threads(loop_thread: threading.Thread) -> Iterator[Stack]:
+    """Yield the stacks of the event loop and of the blocking functions that are not waiting for it."""
     innermost = sys._current_frames()
-    for thread in (of_loop, *(each for each in threading.enumerate() if each.name == "workflow")):
+    for thread in (loop_thread, *(each for each in threading.enumerate() if each.name == "workflow")):
         if frame := innermost.get(thread.ident or 0):
             stack = [*walk_stack(frame)]
             if not any(each.f_code is Channel.wait.__code__ for each, _ in stack):
@@ -60,7 +60,7 @@ def of_busy_threads(of_loop: threading.Thread) -> Iterator[Stack]:
 
 
 def _with_thread(stack: Stack) -> Stack:
-    """Add the frames of a blocking function where a task waits on its behalf."""
+    """Insert a blocking function's frames at the point where a task waits on its behalf."""
     for frame, line in stack:
         if frame.f_code is in_thread.__code__:
             waiting = blocked_threads(Channel.wait).get(frame.f_locals["channel"], ())

@@ -1,4 +1,4 @@
-"""The job that the command gives a replayer, and the verdicts that it gets back."""
+"""The job that the command sends to a replayer, and the verdicts that the replayer returns."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
 Kind: TypeAlias = Literal["would_halt", "unchecked", "at_risk", "halted", "passed", "left_out"]
-"""`at_risk` replays, but may halt further on. `halted` has halted before this deploy. `left_out` has ended
-meanwhile, or is of a function that was not asked for."""
+"""The kind of a verdict. `at_risk`: replays, but may halt later. `halted`: halted before this deploy.
+`left_out`: finished during the check, or its function was not selected."""
 
 
 class Job(NamedTuple):
@@ -19,12 +19,12 @@ class Job(NamedTuple):
     functions: Sequence[str] = ()
     """The functions to check; all if this is empty."""
     after: str = ""
-    """The id after which to begin."""
+    """The workflow id after which to resume."""
     abandoned: Sequence[str] = ()
     """The functions that have hung or crashed too often to try again."""
     share: int = 0
     shares: int = 0
-    """Into how many shares the workflows are divided. With 0, the replayer decides by their number."""
+    """The number of shares. If 0, the replayer chooses it from the number of workflows."""
 
 
 class Place(NamedTuple):
@@ -35,7 +35,7 @@ class Place(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What a worker with the code at hand would do with one workflow."""
+    """The predicted outcome of one workflow on a worker that runs the new code."""
 
     kind: Kind
     cause: str = ""
@@ -44,7 +44,7 @@ class Verdict(NamedTuple):
 
 
 class CheckFailed(Exception):
-    """The check cannot go on. `is_usage` says that the command or the service's set-up must be corrected."""
+    """The check cannot continue. `is_usage` marks an error in the command or the service's configuration."""
 
     def __init__(self, text: str, is_usage: bool = False) -> None:
         super().__init__(text)

@@ -1,4 +1,4 @@
-"""Tests for your own workflows, sagas and consumers, in memory and without a cluster or a broker.
+"""Helpers for testing your workflows, sagas and consumers in memory, without a cluster or a broker.
 
     from quorumlog import testing
 

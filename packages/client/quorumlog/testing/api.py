@@ -1,4 +1,4 @@
-"""The public functions: they run a workflow once, with faults at every point, or across a deploy."""
+"""The public functions, which run a workflow once, with faults at every point, or across a deploy."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _HINTS: Final = {
         ' `await run.patched("a-name")`, it can tell old workflows from new ones.'
     ),
 }
-"""The hint for each pattern of a cause. The first that matches counts."""
+"""Hints, keyed by a pattern that is matched against the cause. The first match wins."""
 
 
 def run_once(
@@ -60,42 +60,42 @@ def run_once(
 ) -> Any:
     """Run a workflow or saga with your real services and databases, but without a cluster or a broker.
 
-    It returns once all workflows have ended, and all messages are processed. The journal is in memory and
-    time is virtual, so sleeps, backoff and timers take no real time. Call it without `await`, also in a test
-    defined with `async def`, whose event loop it then uses.
+    Returns once all workflows have finished and all messages are processed. The journal is in memory and time
+    is virtual, so sleeps, backoff and timers take no real time. Call it without `await`, even in an `async
+    def` test, where it uses the test's event loop.
 
-    Your code may await real I/O. The clock runs at its real speed meanwhile, and a wait of 30 seconds fails
-    the test. Functions defined with `def` run one at a time in the calling thread.
+    Your code may await real I/O. The clock then runs in real time, and a wait of 30 seconds fails the test.
+    Functions defined with `def` run one at a time in the calling thread.
 
     Args:
         what: A function decorated with `@flows.workflow`, or a `Saga` without `then` and `passes_results`.
-            Leave it out to test only `start` and its messages.
+            Omit it to test only `start` and its messages.
         *arguments: The workflow's arguments.
         fresh: Called first, to reset your data. It may be `async`. By default, nothing is reset.
-        services: Who is at each URL. For a prefix such as "http://wallet:8082": an ASGI or WSGI application.
-            For a whole URL: a function of the query and the body, which returns a `Response`. For
-            `kafka://TOPIC` and `rabbitmq://...`: an `outbox.Consumer`, or its function, which then gets the
-            database `outbox`; or a list of those, which may be empty. None by default.
+        services: The handler for each URL. A prefix such as "http://wallet:8082" maps to an ASGI or WSGI
+            application. A full URL maps to a function that takes the query and body and returns a `Response`.
+            `kafka://TOPIC` and `rabbitmq://...` map to an `outbox.Consumer`, its function (which is passed
+            the `outbox` database), or a possibly empty list of either. None by default.
         events: The value of each event that the workflow awaits with `run.event`, by name. None by default.
         messages: The values that the workflow receives with `run.receive`, as a list for each name. Like
-            events, they are there when a workflow starts, also a child. None by default.
+            events, they are available as soon as a workflow or child starts. None by default.
         workers: The `Workflows` of other services, whose workflows a step starts through a client. Without
-            their worker, those are stored but never run.
-        rounds: For a workflow that never ends: the run is over once it has continued as new this many times,
-            or only waits for an event or a message that will not come. By default, it must end.
-        outbox: Your database, or your `outbox.Relay`, or a list of those. A simulated relay then delivers the
-            messages of its outbox. None by default.
+            their worker, such workflows are stored but never run.
+        rounds: For an endless workflow, stop once it has continued as new this many times, or is only waiting
+            for an event or message that will never arrive. By default, the workflow must finish.
+        outbox: Your database, or your `outbox.Relay`, or a list of them. A simulated relay then delivers the
+            outbox's messages. None by default.
         start: A function that starts the workflow in place of `*arguments`, as your web process does. It may
-            be `async`. It may go on to sleep, to send events and messages, and to cancel. None by default.
+            be `async`. It may then sleep, send events and messages, and cancel. None by default.
 
     Returns:
-        The workflow's result, converted by its annotation. None without one, or if `rounds` has stopped it.
+        The workflow's result, converted to its annotated type. None without one, or if `rounds` stopped it.
 
     Raises:
         RolledBack: The workflow was rolled back.
-        AssertionError: A step keeps failing, a message is stuck, or `services` lacks a URL.
-        Exception: Whatever has halted the workflow, or `start` has raised. It has the trace as a note.
-        TypeError: An argument has another type.
+        AssertionError: A step keeps failing, a message is stuck, or `services` is missing a URL.
+        Exception: The error that halted the workflow or that `start` raised, with the trace as a note.
+        TypeError: An argument has the wrong type.
         ValueError: A value is not JSON or exceeds a limit, or the saga uses `then` or `passes_results`.
         RuntimeError: The workflow waits forever, or the running event loop is not asyncio's selector loop.
     """
@@ -129,31 +129,31 @@ def everywhere(
 ) -> int:
     """Run a workflow or saga many times, with a crash or other fault at every point, and check each outcome.
 
-    The worker crashes before and after each step and each write to the journal, also during a rollback. Steps
-    refuse, fail, run twice, time out and use up their attempts, and calls to services arrive late. The
+    The worker crashes before and after each step and each journal write, including during rollbacks. Steps
+    refuse, fail, run twice, time out and exhaust their attempts, and calls to services arrive late. The
     journal is in memory and time is virtual, so sleeps, backoff and timers take no real time.
 
-    The arguments are those of `run_once`, so one set-up serves both.
+    The arguments are the same as for `run_once`, so both can share a setup.
 
     Args:
         what, *arguments, services, events, messages, workers, rounds, outbox: As for `run_once`. The relay
             crashes before and after each delivery, and loses responses. Unless `services` has the URL of a
-            broker, a message that nobody handles does not fail the test.
+            broker, an unhandled message does not fail the test.
         check: Called with the `Outcome` after each run. It raises or returns False if an invariant is
             violated, such as an apple that was taken but not paid for. It may be `async`. A run is not
-            checked if an injected failure has halted it after a point of no return.
+            checked if an injected failure halted it after a point of no return.
         fresh: Called before each run to reset your data. It may be `async`. By default, nothing is reset.
         cancels: Whether to also cancel the workflow at every point. It is then rolled back even after a step
             that has no compensation. False by default.
         start: As for `run_once`. It must use the same workflow id each time. It never crashes, and in a run
-            with a fault it may end with `Rejected` or `RolledBack`.
+            with a fault it may raise `Rejected` or `RolledBack`.
 
     Returns:
         The number of runs.
 
     Raises:
-        AssertionError: A run with faults failed. The message has the shortest trace that leads there. If the
-            first run, which has no faults, fails, its own exception is raised with the trace as a note.
+        AssertionError: A run with faults failed. The message includes the shortest failing trace. If the
+            initial fault-free run fails, its own exception is raised with the trace as a note.
         TypeError, ValueError, RuntimeError: As for `run_once`.
     """
     setup = set_up(what, arguments, services, events, messages, workers, rounds, outbox, start)
@@ -168,14 +168,14 @@ def everywhere(
 def _run_each(
     runner: Runner, all_faults: Iterable[Sequence[Fault]], check: Callable[[Outcome], object]
 ) -> list[RunResult]:
-    """Run once for each sequence of faults. Raises the error that has the shortest trace."""
+    """Run once per sequence of faults, and raise the error with the shortest trace, if any."""
     runs = []
     for faults in all_faults:
         runs.append(runner.run(faults, check))
-        if isinstance(runs[-1].error, WaitsForever):  # each further one may take as long
+        if isinstance(runs[-1].error, WaitsForever):  # every further run could take just as long
             break
-    if wrong := [run for run in runs if run.error is not None]:
-        shortest = min(wrong, key=lambda run: (len(run.events), len(run.trace)))
+    if failed := [run for run in runs if run.error is not None]:
+        shortest = min(failed, key=lambda run: (len(run.events), len(run.trace)))
         error = shortest.error
         name = "" if isinstance(error, AssertionError) else f"{type(error).__name__}: "
         raise AssertionError(f"{name}{error}\n\nThe shortest failing trace:\n{shortest.trace}") from error
@@ -197,27 +197,27 @@ def across_deploy(
     outbox: Source | Relay | None = None,
     start: Callable[[], object] | None = None,
 ) -> int:
-    """Stop a workflow's old code at every point, and check that the new code brings it to an end.
+    """Stop a workflow's old code at every point, and check that the new code can finish it.
 
     The old worker stops before and after each step and each write to the journal, while the workflow waits,
     and during the rollbacks that follow a refusal, a failure or a cancel. A worker with the new code then
-    takes over, also the children. Like `everywhere`, this runs in memory and on virtual time.
+    takes over, including any children. As in `everywhere`, runs are in memory and use virtual time.
 
     Args:
         old: The workflow as it runs in production. Its module or package counts as an earlier version of
-            that of `new`, whatever its name.
+            the one that defines `new`, regardless of its name.
         new: The workflow after the deploy. It belongs to another `Workflows` with the same service name.
         *arguments: The arguments with which the old code starts the workflow.
-        check: Called with the `Outcome` after each deploy, as for `everywhere`. By default, any end is right.
+        check: Called with the `Outcome` after each deploy, as for `everywhere`. By default, any result is OK.
         fresh, services, events, messages, workers, rounds, outbox, start: As for `everywhere`.
-        cancels: Whether `check` also gets the runs in which the test cancels the workflow. Those must not get
-            stuck in any case. False by default.
+        cancels: Whether `check` is also called for runs in which the test cancels the workflow. Such runs
+            must not get stuck either way. False by default.
 
     Returns:
         The number of runs.
 
     Raises:
-        AssertionError: A workflow would get stuck, or `check` failed. The message has the first such place,
+        AssertionError: A workflow would get stuck, or `check` failed. The message gives the first such place,
             the cause, a hint and the trace. If the old code fails without any fault, its own exception is
             raised with the trace as a note.
         TypeError, ValueError, RuntimeError: As for `everywhere`, or the workflows do not belong to two
@@ -241,9 +241,9 @@ def across_deploy(
 
 
 def _deploys(runner: Runner) -> Iterator[Sequence[Fault]]:
-    """Yield the faults of each run with a deploy: first on the way forward, then during rollbacks.
+    """Yield the faults for each run with a deploy: first during normal execution, then during rollbacks.
 
-    The runs of the old code alone only find the places. If it fails in one, the new code may be the fix.
+    Runs of the old code alone only find deploy points. Failures are ignored, as the new code may fix them.
     """
     events = runner.run_without_faults(None).events
     yield from ([Fault(event, "deploy")] for event in events)
@@ -266,8 +266,8 @@ def _check_result(outcome: Outcome, function: Callable[..., Any]) -> None:
 
 def _report(faults: Sequence[Fault], run: RunResult, error: Exception) -> str:
     text = "\n".join([str(error), *getattr(error, "__notes__", ())])
-    is_own = isinstance(error, AssertionError) or type(error).__module__.startswith("quorumlog.")
-    cause = text if is_own else f"{type(error).__name__}: {text}"
+    is_self_explanatory = isinstance(error, AssertionError) or type(error).__module__.startswith("quorumlog.")
+    cause = text if is_self_explanatory else f"{type(error).__name__}: {text}"
     hint = next(hint for pattern, hint in _HINTS.items() if re.search(pattern, cause))
     problem = "a workflow would get stuck" if run.outcome is None else "`check` would fail for a workflow"
     earlier = ", after the fault that the trace shows" if len(faults) > 1 else ""

@@ -1,7 +1,7 @@
 """Calls ASGI and WSGI applications in this process, as their servers would.
 
-The workers, relays and consumers that an application starts stay idle, since the test runs its own. And
-blocking code takes turns with the event loop, also where Starlette and Django would use a thread.
+Workers, relays and consumers started by an application stay idle, since the test runs its own. Blocking code
+runs while the event loop is stopped, even where Starlette and Django would use a thread.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Request(NamedTuple):
     path: bytes
     query: bytes
     headers: list[tuple[bytes, bytes]]
-    """Their names are in lower case."""
+    """The headers, with lowercase names."""
     body: bytes
 
     @classmethod
@@ -56,7 +56,7 @@ class Request(NamedTuple):
 
 
 class AsgiApplication:
-    """An ASGI application, with the state that its lifespan gives to requests."""
+    """An ASGI application and the lifespan state that it shares with requests."""
 
     def __init__(self, application: Asgi) -> None:
         self._application = application
@@ -66,7 +66,7 @@ class AsgiApplication:
         self._answer: asyncio.Future[Mapping[str, Any]]
 
     async def answer(self, request: Request, on_response: Callable[[Reply], None]) -> None:
-        """Pass the response to `on_response`, and return once the background tasks have ended too."""
+        """Pass the response to `on_response`, and return once the background tasks have finished."""
         unread = [{"type": "http.request", "body": request.body, "more_body": False}]
         start: dict[str, Any] = {}
         body, is_complete = bytearray(), asyncio.Future[None]()
@@ -105,7 +105,7 @@ class AsgiApplication:
         await self._application(scope, receive, send)
 
     async def announce(self, event: Literal["startup", "shutdown"], loop: IoLoop) -> None:
-        """Run one end of the lifespan. Raises the application's error if that fails."""
+        """Run the lifespan's startup or shutdown. Raises the application's error on failure."""
         call = self._lifespan
         with loop.calling(call):
             self._answer = answer = asyncio.Future[Mapping[str, Any]]()
@@ -113,7 +113,7 @@ class AsgiApplication:
             self._events.put_nowait({"type": f"lifespan.{event}"})
             await asyncio.wait([answer, call.task], return_when=asyncio.FIRST_COMPLETED)
         error = call.task.exception() if call.task.done() else None
-        # By the specification, an application that raises without an answer has no lifespan.
+        # Per the ASGI spec, an application that raises without responding does not support lifespans.
         if answer.done() and answer.result()["type"].endswith(".failed"):
             raise error or RuntimeError(
                 f"an application's {event} has failed: {answer.result().get('message')}"
@@ -173,11 +173,11 @@ def _reply(status: int, header_names: Iterable[str], body: bytes) -> Reply:
 
 @contextmanager
 def hosting(loop: IoLoop) -> Iterator[None]:
-    """Apply those changes during the block."""
+    """Apply the patches described in the module docstring for the duration of the block."""
     thread = threading.get_ident()
 
     def on_the_loop(target: str, begin: Callable[..., Awaitable[Any]]) -> Any:
-        """Patch a function by which blocking code awaits something. It must run the stopped loop itself."""
+        """Patch a function that blocking code uses to await something, so that it drives the stopped loop."""
         original = resolve_name(target)
 
         def wait(*arguments: Any, **options: Any) -> Any:
@@ -200,7 +200,7 @@ def hosting(loop: IoLoop) -> Iterator[None]:
 
 
 async def run_blocking(function: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
-    """Call a blocking function while the event loop has stopped."""
+    """Call a blocking function while the event loop is stopped."""
     call = partial(copy_context().run, function, *arguments)
     return await asyncio.get_running_loop().run_in_executor(None, call)
 

@@ -1,7 +1,7 @@
-"""A coordinator in memory. It runs the real one's state machine on a dictionary, with the same limits.
+"""An in-memory coordinator that runs the real state machine on a dictionary, with the same limits.
 
-It differs in what needs a cluster: a lease lasts until its worker leaves, every workflow gets a slot, and
-there are no schedules and no operators.
+It omits features that need a cluster: a lease lasts until its worker leaves, every workflow gets a slot, and
+there are no schedules or operators.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ class Record:
     gid: str
     service: str
     start: Answer
-    """The command that has created it."""
+    """The command that created the workflow."""
     arguments: str
     """The arguments of its current run, which `continue_as_new` replaces."""
     run: Run
     entries: list[Entry] = field(default_factory=list)
     status: Status = Status.SUBMITTED
     text: str = ""
-    """Its result as JSON, or the reason for its rollback."""
+    """The result as JSON, or the reason for the rollback."""
     is_stopped: bool = False
     effects: Effects = Effects.POSSIBLE
     changed_unix_ms: int = 0
     attention: str = ""
     progress: str = "null"
     events: dict[str, str] = field(default_factory=dict)
-    """The value of each, by its name."""
+    """Event values by event name."""
     messages: dict[str, tuple[str, str]] = field(default_factory=dict)
-    """The name and the value of each, by its id."""
+    """The name and value of each message, by message id."""
 
     @property
     def has_ended(self) -> bool:
@@ -63,13 +63,13 @@ class Record:
 
     @property
     def reported_text(self) -> str:
-        """The result or the reason, as callers and parents get it."""
+        """The result or reason as reported to callers and parents."""
         effects = self.effects if self.status is Status.FAILED else None
         return with_warning(self.text, effects, is_stopped=self.is_stopped)
 
     @property
     def locks(self) -> tuple[str, ...]:
-        """The keys for which it has tickets."""
+        """The keys for which the workflow has tickets."""
         return () if self.has_ended else self.run.locks
 
     def apply(self, decision: Decision) -> None:
@@ -86,11 +86,11 @@ class Record:
         self.run, self.is_stopped = decision.run, self.is_stopped or decision.is_stopped
 
     def open_waits(self) -> Iterator[tuple[str, str]]:
-        """Yield the type and the name of each event and message that it waits for without a timeout."""
-        left = Counter(entry.name for entry in self.entries if entry.kind == "message")
+        """Yield the type and name of each event or message that the workflow awaits without a timeout."""
+        unreceived = Counter(entry.name for entry in self.entries if entry.kind == "message")
         for wait in (entry for entry in self.entries if entry.kind == "wait"):
-            left[wait.name] -= wait.type == "message"
-            is_missing = left[wait.name] < 0 if wait.type == "message" else wait.name not in self.events
+            unreceived[wait.name] -= wait.type == "message"
+            is_missing = unreceived[wait.name] < 0 if wait.type == "message" else wait.name not in self.events
             if is_missing and not wait.timer:
                 yield wait.type, wait.name
 
@@ -104,7 +104,7 @@ class Coordinator:
         on_start: Callable[[str], None] = lambda gid: None,
         rounds: float = inf,
     ) -> None:
-        """Create an empty coordinator. `on_start` gets the id of each new workflow.
+        """Create an empty coordinator. `on_start` is called with the id of each new workflow.
 
         A workflow that has continued as new `rounds` times is not resumed, unless it is cancelled.
         """
@@ -113,7 +113,7 @@ class Coordinator:
         self._on_start = on_start
         self._rounds = rounds
         self._functions: dict[str, Functions] = {}
-        """What each worker with a lease has announced."""
+        """The functions announced by each worker that holds a lease."""
         self._locks: defaultdict[str, Locks] = defaultdict(Locks)
         """The locks of each service."""
         self._tickets = count(1)
@@ -151,7 +151,7 @@ class Coordinator:
         raise BadRequest(f"there is no command {do}")
 
     async def poll(self, service: str, worker: str, request: Answer) -> Answer:
-        """Return the hints for a worker. Without any, wait for a change, however long that takes."""
+        """Return the hints for a worker. If there are none, wait indefinitely for a change."""
         self._functions[worker] = request["functions"]
         if request["wait_ms"] and not any(self._hints(service, worker).values()):
             suspended = (each.run for each in self._unfinished() if each.run.is_suspended)
@@ -163,7 +163,7 @@ class Coordinator:
         return {**self._hints(service, worker), "suspects": [], "cluster": "test"}
 
     async def await_ends(self, request: Answer) -> Answer:
-        """Return the awaited workflows that have ended or halted. Without any, wait for a change."""
+        """Return the awaited workflows that have ended or halted. If there are none, wait for a change."""
 
         def ended() -> list[str]:
             running = {each.gid for each in self._unfinished() if not _is_halted(each)}
@@ -223,7 +223,7 @@ class Coordinator:
             self._store(record, machine.cancel(record.run, starts.CANCELLED_BEFORE_START))
 
     def cancel(self, gid: str, reason: str) -> None:
-        """Begin the rollback of a workflow, unless it has begun. Raises Rejected."""
+        """Start rolling back a workflow, unless it is already rolling back. Raises Rejected."""
         with _rejecting(gid):
             record = self._existing(gid)
             if record.status is Status.SUCCEED:
@@ -255,9 +255,9 @@ class Coordinator:
             self._announce()
         if (record.service, record.run.function) != (service, run.function):
             raise IdTaken.of(gid)
-        first, own = _identity(record.start), _identity(command)
-        if own.compare(first) is Match.OTHER_USE:
-            if first.fingerprint_hash and own.fingerprint_hash:
+        first, incoming = _identity(record.start), _identity(command)
+        if incoming.compare(first) is Match.OTHER_USE:
+            if first.fingerprint_hash and incoming.fingerprint_hash:
                 raise IdTaken.of(gid, "another fingerprint")
             return responses.taken(record.start["arguments"])
         record.run = record.run._replace(parent=record.run.parent or parent)
@@ -298,7 +298,7 @@ class Coordinator:
             self._store(record, decision)
             if progress and is_new:
                 record.progress = progress
-            if record.run.process and (token := self._token(record)):  # it has just asked for a free lock
+            if record.run.process and (token := self._token(record)):  # it just requested a free lock
                 self._store(record, machine.end_waits(Decision(record.run), now, token))
         if record.has_ended:
             return _result(record)
@@ -326,7 +326,7 @@ class Coordinator:
     # --- what the real coordinator has in its index ---------------------------------------------------------
 
     def _is_free(self, record: Record, worker: str) -> bool:
-        """Return whether a worker can claim a workflow. A suspended one is free once its wait is over."""
+        """Return whether a worker can claim a workflow. If suspended, its wait must have ended."""
         run = record.run
         if record.has_ended or run.process in self._functions or machine.is_barred(run, worker):
             return False
@@ -344,18 +344,18 @@ class Coordinator:
 
     def _hints(self, service: str, worker: str) -> dict[str, list[str]]:
         unfinished = [each for each in self._unfinished() if each.service == service]
-        own = (each for each in unfinished if each.run.process == worker)
+        owned = (each for each in unfinished if each.run.process == worker)
         return {
             "free": [each.gid for each in unfinished if self._is_free(each, worker)],
-            "changed": [each.gid for each in own if each.run.is_unread or self._token(each)],
+            "changed": [each.gid for each in owned if each.run.is_unread or self._token(each)],
         }
 
     def _token(self, record: Record) -> int:
-        """Return the fencing token if a workflow waits for a lock that it can have now; otherwise 0."""
+        """Return the fencing token if a workflow is waiting for a lock that is now available, or else 0."""
         return self._locks[record.service].token(record.gid, record.locks) if record.run.lock_wait else 0
 
     def _ends(self, record: Record) -> list[ChildEnd]:
-        """Return how the workflows have ended for which one waits."""
+        """Return the outcomes of the finished workflows that `record` is waiting for."""
         return [
             ChildEnd.of(
                 each.changed_unix_ms,
@@ -370,7 +370,7 @@ class Coordinator:
         ]
 
     def ahead_of(self, record: Record) -> list[str]:
-        """Return the other workflows that are first for the keys for which this one has asked."""
+        """Return the other workflows at the head of the queues for the keys that `record` requested."""
         return self._locks[record.service].ahead_of(record.gid, record.locks)
 
     # --- the store ------------------------------------------------------------------------------------------
@@ -423,13 +423,13 @@ def _result(record: Record) -> Answer:
 
 
 def _is_halted(record: Record) -> bool:
-    """Return whether a workflow has halted. A service has only one worker at a time here."""
+    """Return whether a workflow is halted. In tests, a service has only one worker at a time."""
     return not record.run.process and (record.run.is_stopped or bool(record.run.tried))
 
 
 @contextmanager
 def _rejecting(gid: str) -> Iterator[None]:
-    """Raise the error that the library makes of a refusal."""
+    """Convert a CoordinatorError to Rejected, as the client library does."""
     try:
         yield
     except CoordinatorError as error:

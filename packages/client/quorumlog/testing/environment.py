@@ -1,4 +1,4 @@
-"""The `Environment` of a simulated worker. Blocking code takes turns with the event loop, for determinism.
+"""The `Environment` of a simulated worker. For determinism, blocking code alternates with the event loop.
 
 Fake clocks and random numbers expose nondeterminism. A workflow must be deterministic, so it may read the
 time and draw random numbers only inside steps. During a test, its module sees these fakes, whose values
@@ -43,7 +43,7 @@ Result = TypeVar("Result")
 BEGAN_UNIX_S: Final = 1_700_000_000.0
 
 _AWAITED: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("awaited")
-"""What the current blocking step has waited for. Cancelling the step cancels these."""
+"""The tasks that the current blocking step has awaited. They are cancelled with the step."""
 
 in_step: ContextVar[bool] = ContextVar("in_step", default=False)
 
@@ -52,14 +52,14 @@ in_step: ContextVar[bool] = ContextVar("in_step", default=False)
 class TimedAttempt:
     timeout_s: float
     hang_s: float
-    """How long it hangs before its function is called."""
+    """How long the attempt hangs before its function is called."""
     killed: asyncio.Future[None]
-    """The end of its process."""
+    """Resolved when the attempt's process is killed."""
 
 
 TIMED: Final[ContextVar[TimedAttempt | None]] = ContextVar("timed", default=None)
 IN_START: Final = ContextVar("in_start", default=False)
-"""Whether this is the test's function `start`, which stands for the world outside the workers."""
+"""True inside the test's `start` function, which represents the world outside the workers."""
 
 
 class _Request(NamedTuple):
@@ -116,9 +116,9 @@ class SimulatedEnvironment:
         return function()
 
     def sleep(self, seconds: float) -> None:
-        """Sleep in place of `time.sleep`. The loop goes on if `start` sleeps, or a step beyond its timeout.
+        """Replace `time.sleep`. The loop keeps running if `start` sleeps, or a step sleeps past its timeout.
 
-        Like a thread, the step cannot be cancelled, and ends with its process.
+        Like a thread, the step cannot be cancelled, and it dies with its process.
         """
         attempt, is_blocking = TIMED.get(), get_ident() == self._thread and not self._loop.is_running()
         if is_blocking and IN_START.get():
@@ -134,7 +134,7 @@ class SimulatedEnvironment:
             raise CancelledError
 
     async def listen(self, thread: Future[Result]) -> Result:
-        """Block the event loop until the thread comes to a step, or waits for a child workflow."""
+        """Block the event loop until the thread reaches a step or waits for a child workflow."""
         thread.add_done_callback(lambda _: self._requests.put(None))
         while not thread.done():
             if request := self._requests.get():
@@ -147,15 +147,15 @@ class SimulatedEnvironment:
         return thread.result()
 
     def run_for_thread(self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
-        """Run a coroutine to its end for blocking code, and return its outcome."""
+        """Run a coroutine to completion on behalf of blocking code, and return its outcome."""
         caller = CALLER.get()
-        if not isinstance(caller, Branch):  # a step, for which the event loop has stopped
+        if not isinstance(caller, Branch):  # in a step, so the event loop is stopped
             with self._driving:
                 task = self._loop.create_task(coroutine)
                 _AWAITED.get([]).append(task)
                 with suppress(asyncio.CancelledError):
                     self._loop.run(asyncio.wait([task]))
-        elif caller.execution.is_terminated:  # nobody listens to this thread any more
+        elif caller.execution.is_terminated:  # this thread's requests are no longer served
             coroutine.close()
             raise CancelledError
         else:
@@ -186,9 +186,9 @@ class SimulatedEnvironment:
 
 
 class BiasedRandom(random.Random):
-    """The random numbers of one simulated worker.
+    """The random number generator of a simulated worker.
 
-    Its first draw outside a step is nearly 0, and after a crash nearly 1, so a branch on it flips on replay.
+    The first draw outside a step is near 0, or near 1 after a crash, so a branch on it flips on replay.
     """
 
     def __init__(self, start: int) -> None:
@@ -206,7 +206,7 @@ class BiasedRandom(random.Random):
 
 
 class _FakeType(type):
-    """The metaclass of a fake that is like its base class, also as a constructor and in an annotation."""
+    """A metaclass that makes a fake behave like its base class, even as a constructor or an annotation."""
 
     def __instancecheck__(cls, value: object) -> bool:
         return isinstance(value, cls.__mro__[1])
@@ -277,11 +277,11 @@ class Clocks:
         }
         for name in ("random", "randint", "randrange", "choice", "choices", "sample", "shuffle", "uniform"):
             functions[getattr(random, name)] = recorded(f"random.{name}()", partial(self._draw, name))
-        found = {id(original): substitute for original, substitute in functions.items()}
-        found |= {id(datetime.datetime): Datetime, id(datetime.date): Date}
+        substitutes = {id(original): substitute for original, substitute in functions.items()}
+        substitutes |= {id(datetime.datetime): Datetime, id(datetime.date): Date}
         for module in (time, random, uuid, datetime):
-            found[id(module)] = _module(module, found)
-        return found
+            substitutes[id(module)] = _module(module, substitutes)
+        return substitutes
 
     @contextmanager
     def replacing(self, names: dict[str, Any]) -> Iterator[None]:

@@ -1,8 +1,7 @@
 """The points of a run at which faults are injected, and the trace that records them.
 
-A step has two events, its beginning and its end. So has each write to the journal: it is sent, and it is
-stored. The worker can crash at any event, and another one resumes later. `relay.py` adds the events
-of an outbox.
+A step has two events: its start and its end. A journal write also has two: being sent and being stored. The
+worker can crash at any event, and another worker resumes later. `relay.py` adds the outbox events.
 """
 
 from __future__ import annotations
@@ -60,21 +59,21 @@ class Event(NamedTuple):
 
     text: str
     step_id: str
-    """The id of the workflow, and of the step if there is one."""
+    """The workflow id, followed by the step id if there is one."""
     is_step: bool = False
-    """Whether a step begins here, and so can refuse, or fail before it has any effect."""
+    """Whether a step starts here, and so can refuse or fail before it has any effect."""
     is_sent: bool = False
     """Whether this is a call to another service, which the network can delay."""
     is_finished: bool = False
     """Whether a step has just finished, and its response can be lost."""
     is_limited: bool = False
-    """Whether the step has a limit of attempts, and so can fail for good."""
+    """Whether the step has an attempt limit, and so can fail permanently."""
     is_timed: bool = False
-    """Whether a step with a timeout begins here."""
+    """Whether a step with a timeout starts here."""
     is_relay: bool = False
-    """Whether the relay of an outbox is here, which can also crash on its own."""
+    """Whether this is an event of the outbox relay, which can also crash independently."""
     repeats: int = 0
-    """How often it has happened before in this run."""
+    """The number of earlier occurrences of this event in the run."""
 
 
 class Fault(NamedTuple):
@@ -106,11 +105,11 @@ def faults_at(events: Sequence[Event], *, cancels: bool) -> Iterator[Fault]:
 def stops_during_rollback(
     runs: Iterable[tuple[Fault, Sequence[Event]]], stop: Literal["crash", "deploy"]
 ) -> Iterator[Sequence[Fault]]:
-    """Yield each fault that may cause a rollback, combined with each stop of the worker that can follow it.
+    """Yield each fault that may cause a rollback, paired with each worker stop that can follow it.
 
-    `runs` has the events of the run with each fault. A stop between the same two events is tried only in the
-    first run that has them, which is the shortest. Otherwise twice as many steps would take eight times as
-    long. For the same reason, all attempts of a step from the third on count as the same.
+    `runs` pairs each fault with the events of its run. A stop between two given events is tried only in the
+    first (and shortest) run that contains them. Otherwise, doubling the steps would take eight times as long.
+    For the same reason, a step's third and later attempts are treated as identical.
     """
     tried: set[tuple[Kind | Event, ...]] = set()
     for fault, events in runs:
@@ -123,7 +122,7 @@ def stops_during_rollback(
 
 
 class Injector:
-    """Injects the faults of one run, and records its events. `crash` and `cancel` carry those faults out."""
+    """Injects the faults of one run and records its events. `crash` and `cancel` perform those faults."""
 
     def __init__(
         self, faults: Iterable[Fault], *, crash: Callable[[], None], cancel: Callable[[], None]
@@ -133,9 +132,9 @@ class Injector:
         self.late: dict[str, Action] = {}
         """Delayed calls, which arrive after the workflow has ended."""
         self.has_failed_a_step = False
-        """Whether a fault has been injected that may make a step refuse, or fail for good."""
+        """Whether an injected fault may make a step refuse or fail permanently."""
         self.failure: Exception | None = None
-        """The last exception that a step has raised."""
+        """The last exception raised by a step."""
         self._faults = dict(faults)
         self._crash = crash
         self._cancel = cancel
@@ -143,7 +142,7 @@ class Injector:
         self._refuses: set[Event] = set()
         """Steps that refuse when they are called again."""
         self._lasting: dict[Event, Kind] = {}
-        """The faults that hit every further attempt of a step."""
+        """The faults that affect all remaining attempts of a step."""
 
     def reach(self, event: Event) -> Kind | None:
         """Record an event, and return the fault that is due there, if any."""
@@ -167,7 +166,7 @@ class Injector:
         return kind
 
     def before_step(self, step: Event, kind: Kind | None, action: Action) -> None:
-        """Raise the exception that stands for a fault at the beginning of a step, if there is one."""
+        """Raise the exception that simulates a fault at the start of a step, if one is due."""
         if kind == "timeout":
             self.trace[-1] += " <- it hangs beyond its timeout"
         if self._lasts(step, kind, "all attempts fail"):
@@ -187,7 +186,7 @@ class Injector:
             raise ConnectionError("delay injected by the test")
 
     def after_step(self, step: Event, kind: Kind | None) -> None:
-        """Raise the exception that stands for a fault at the end of a step, if there is one."""
+        """Raise the exception that simulates a fault at the end of a step, if one is due."""
         if kind == "lost response":
             self.trace[-1] += " <- the response is lost, so it is retried"
             raise ConnectionError("lost response injected by the test")
@@ -196,13 +195,13 @@ class Injector:
             raise ConnectionError("lost response injected by the test")
 
     def _lasts(self, step: Event, kind: Kind | None, lasting: Kind) -> bool:
-        """Return whether the fault `lasting` is due now, or was at an earlier attempt of this step."""
+        """Return whether the fault `lasting` is due now or hit an earlier attempt of this step."""
         if kind == lasting:
             self._lasting[step] = lasting
         return self._lasting.get(step) == lasting
 
     def note_failure(self, name: str, error: Exception) -> None:
-        """Record an exception of a step's own code."""
+        """Record an exception raised by the step's own code."""
         self.trace.append(f"    {name}: {type(error).__name__}: {error}")
         if self.trace[-4:-2] == self.trace[-2:]:  # collapse identical retries
             del self.trace[-2:]
@@ -210,13 +209,13 @@ class Injector:
 
 
 def writes_of(command: Answer) -> Iterator[tuple[str, str]]:
-    """Yield what a worker's command stores, each as a description and the id of its step."""
+    """Yield a description and a step id for each write in a worker's command."""
     entry: Mapping[str, Any]
     for entry in command.get("entries", ()):
-        if entry["kind"] == "error":  # the report of a failed attempt, on which nothing depends
+        if entry["kind"] == "error":  # only reports a failed attempt; nothing depends on it
             continue
-        what = _ENTRIES[entry["kind"]].format(name=entry.get("name"), type=entry.get("type"))
-        yield what, f"{command['gid']}/{entry['id']}"
+        description = _ENTRIES[entry["kind"]].format(name=entry.get("name"), type=entry.get("type"))
+        yield description, f"{command['gid']}/{entry['id']}"
     if "restart" in command:
         yield "the beginning of the next round", command["gid"]
     if command.get("status") in ("succeed", "failed"):

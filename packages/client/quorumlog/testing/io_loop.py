@@ -1,19 +1,19 @@
 """An event loop that skips idle time, but not while the code under test waits for a socket or a thread.
 
-When all tasks are waiting, the clock either jumps to the next timer or runs at its real speed. Which one
-depends on the futures that the running *calls* (steps, `fresh` and `check`) wait for:
+When all tasks are waiting, the clock either jumps to the next timer or runs in real time, depending on which
+futures the running *calls* (steps, `fresh` and `check`) are awaiting:
 
     created by                                 the clock
     -----------------------------------------  ----------------------------------------------------------
     asyncio.sleep, asyncio.wait, the engine    jumps
-    a lock, an event or a queue of asyncio     runs if a socket is open, since some drivers wait like that
+    an asyncio lock, event or queue            runs if a socket is open, since some drivers wait this way
     any other code, such as a driver           runs if a socket is open or there is another thread
 
-So sleeps take no real time, and the timeout of a query does not expire early.
+As a result, sleeps take no real time, and query timeouts do not expire early.
 
-`loop_of_test` turns the event loop of an `async def` test into such a loop for a while. The test's pools and
-engines are bound to its loop, so no other loop could use them. The test's own task is paused meanwhile. Its
-other tasks go on, and their timers keep their remaining time when the clock jumps.
+`loop_of_test` temporarily converts the event loop of an `async def` test into such a loop, because the test's
+pools and engines are bound to its loop. The test's own task is paused in the meantime. Its other tasks keep
+running, and their timers keep their remaining time when the clock jumps.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ Arguments = TypeVarTuple("Arguments")
 Ready: TypeAlias = list[tuple[selectors.SelectorKey, int]]
 
 TURNS_MAX: Final = 100_000
-"""Iterations of the loop without progress: enough for a step that polls every second for a day."""
+"""The limit on loop iterations without progress. It allows a step to poll every second for a day."""
 IO_WAIT_S_MAX: Final = 30.0
-"""Real time spent waiting for I/O without progress."""
+"""The limit on real time spent waiting for I/O without progress."""
 CANCEL_S_MAX: Final = 5.0
 """How long cancelled tasks have to roll back and close their connections."""
 
@@ -54,7 +54,7 @@ _NEVER_IO: Final = ("asyncio.tasks", "asyncio.taskgroups", *_ENGINE)
 _PRIMITIVES: Final = ("asyncio.locks", "asyncio.queues")
 
 _STATE_OF_RUN: Final = ("_thread_id", "_stopping", "_old_agen_hooks")
-"""The attributes that `run_forever` resets when it returns. Python 3.13 has added the last."""
+"""The attributes that `run_forever` resets when it returns. The last one is new in Python 3.13."""
 
 
 class WaitsForever(RuntimeError):
@@ -62,9 +62,9 @@ class WaitsForever(RuntimeError):
 
 
 class Call:
-    """A call of the code under test. The tasks and timers that it creates belong to it too.
+    """A call into the code under test, together with the tasks and timers that it creates.
 
-    With `is_background`, what it leaves running is never cancelled, and never keeps the clock from jumping.
+    With `is_background`, work that it leaves running is never cancelled and never prevents a clock jump.
     With `outlives_crashes`, a crash also spares the tasks that the library creates for it.
     """
 
@@ -74,10 +74,10 @@ class Call:
         self.outlives_crashes = outlives_crashes
         self.task: Any = None
         self.futures: dict[Any, str] = {}
-        """Its pending futures that may stand for I/O, each with the module that has created it."""
+        """The pending futures that may represent I/O, each mapped to the module that created it."""
 
     def in_copy_of(self, context: Context) -> Context:
-        """Return a copy of a context whose tasks and timers belong to this call."""
+        """Return a copy of `context` in which new tasks and timers belong to this call."""
         context = context.copy()
         context.run(_CALL.set, self)
         return context
@@ -101,14 +101,14 @@ class IoLoop(asyncio.SelectorEventLoop):
     def begin(self, now_s: float) -> None:
         """Take control of the clock and of all waiting."""
         self.on_idle: Callable[[], bool] = lambda: False
-        """Called before the clock jumps. It returns whether it has found more work for the present."""
+        """Called before the clock jumps. Returns whether it found more work to do first."""
         self._now_s = now_s
         self._calls: dict[Call, None] = {}
         self._tasks_of_calls: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._lasting_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._blocking: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._selector.select = partial(self._wait, self._selector.select)
-        # A float is this precise for a century. With a finer resolution, a due timer might never fire.
+        # A float keeps this precision for a century. With a finer resolution, a due timer might never fire.
         self._clock_resolution = 1e-6
         self.note_progress()
 
@@ -156,9 +156,9 @@ class IoLoop(asyncio.SelectorEventLoop):
                 value.close()
 
     @contextmanager
-    def calling(self, what: str | Call) -> Iterator[None]:
-        """Let the block await real I/O. A text says what it does, for messages."""
-        call = Call(what) if isinstance(what, str) else what
+    def calling(self, activity: str | Call) -> Iterator[None]:
+        """Allow the block to await real I/O. A string describes the activity in error messages."""
+        call = Call(activity) if isinstance(activity, str) else activity
         call.task = call.task or asyncio.current_task()
         self._calls[call] = None
         token = _CALL.set(call)
@@ -170,7 +170,7 @@ class IoLoop(asyncio.SelectorEventLoop):
                 _CALL.reset(token)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Return a tracked future. A driver may call this after a borrowed loop has got its class back."""
+        """Return a tracked future. A driver may call this after a borrowed loop is restored."""
         return new_future(self, sys._getframe(1).f_globals.get("__name__", ""))
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
@@ -184,9 +184,9 @@ class IoLoop(asyncio.SelectorEventLoop):
         return task
 
     async def cancel_tasks(self) -> None:
-        """Cancel all other tasks, and wait for them. Those of connection pools stay.
+        """Cancel and await all other tasks, except connection pool tasks.
 
-        A task counts as a pool's if a call has left it behind, and it is not in `asyncio.sleep`.
+        A task is assumed to belong to a pool if a call left it behind and it is not in `asyncio.sleep`.
         """
         for timer in self._scheduled:
             if _is_sleep(timer) and self._is_left_behind(timer) and not _is_background(timer):
@@ -219,11 +219,11 @@ class IoLoop(asyncio.SelectorEventLoop):
         self._now_s = now_s
 
     def note_progress(self) -> None:
-        """Begin to count towards TURNS_MAX and IO_WAIT_S_MAX again."""
+        """Reset the counters for TURNS_MAX and IO_WAIT_S_MAX."""
         self._turns, self._waited_s = 0, 0.0
 
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
-        """Let time pass until a file is ready or a timer is due, which is in `timeout` seconds."""
+        """Let time pass until a file is ready or the next timer is due, in `timeout` seconds."""
         self._turns += 1
         if self._turns > TURNS_MAX:
             raise WaitsForever("it waits in a loop for something that never comes")
@@ -232,18 +232,18 @@ class IoLoop(asyncio.SelectorEventLoop):
             return ready
         waiting = next(filter(self._may_wait_for_io, self._calls), None)
         if waiting is None:
-            ready = select(0)  # a thread may have delivered its result and ended since the first look
+            ready = select(0)  # a thread may have delivered its result and exited since the first poll
             if not (ready or self.on_idle()):
                 self._jump()
             return ready
-        left_s = IO_WAIT_S_MAX - self._waited_s
-        if left_s <= 0:
+        remaining_s = IO_WAIT_S_MAX - self._waited_s
+        if remaining_s <= 0:
             raise WaitsForever(
                 f"{waiting.name} has waited for {IO_WAIT_S_MAX:g} seconds of real time. Look for a lock"
                 " that is never released, a server that does not respond, or an event that is never set"
             )
         began_s = time.monotonic()
-        ready = select(min(left_s, timeout or left_s))
+        ready = select(min(remaining_s, timeout or remaining_s))
         waited_s = time.monotonic() - began_s
         self._waited_s += waited_s
         self._now_s += waited_s
@@ -255,14 +255,14 @@ class IoLoop(asyncio.SelectorEventLoop):
         has_sockets = len(self._selector.get_map()) > 1  # the loop has one of its own
         if any(creator not in _PRIMITIVES for creator in awaited):
             return has_sockets or threading.active_count() > 1
-        # If the call itself sleeps, those who wait are the idle tasks of a pool that it has opened.
+        # If the call itself is sleeping, the waiters are the idle tasks of a pool that it opened.
         sleeps = (timer._args[0] for timer in self._scheduled if _is_sleep(timer))
         return bool(awaited) and has_sockets and call.task._fut_waiter not in sleeps
 
     def _jump(self) -> None:
         """Advance to the next timer.
 
-        Timeouts that a call has left behind, such as those of a pool's housekeeping, are postponed instead.
+        Timeouts left behind by a call, such as a pool's housekeeping timers, are postponed instead.
         Otherwise they would fire thousands of times during a long sleep.
         """
         timers = [timer for timer in self._scheduled if not timer.cancelled()]
@@ -290,7 +290,7 @@ class IoLoop(asyncio.SelectorEventLoop):
 
 
 def new_future(loop: asyncio.AbstractEventLoop, creator: str = "") -> asyncio.Future[Any]:
-    """Return a future for the module `creator`, and note it if the current call may await I/O with it."""
+    """Return a future for the module `creator`, and track it if the current call may await I/O with it."""
     future, call = asyncio.Future[Any](loop=loop), _CALL.get()
     if call and isinstance(loop, IoLoop) and call in loop._calls and not creator.startswith(_NEVER_IO):
         call.futures[future] = creator
@@ -320,7 +320,7 @@ def _loop_of(process: int, thread: int) -> IoLoop:
 
 @contextmanager
 def loop_of_test() -> Iterator[IoLoop]:
-    """Yield the loop for the runs of a test. Raises RuntimeError inside one that cannot be borrowed."""
+    """Yield the loop for a test's runs. Raises RuntimeError if the running loop cannot be borrowed."""
     loop: Any = asyncio._get_running_loop()
     if loop is None:
         yield shared_loop()
@@ -330,7 +330,7 @@ def loop_of_test() -> Iterator[IoLoop]:
             f"virtual time needs asyncio.SelectorEventLoop, not {type(loop).__name__}: choose that for the"
             " test, or define the test with `def`"
         )
-    # asyncpg's connections have kept the original `create_future`, which looks the class up in this module.
+    # asyncpg connections cache the original `create_future`, which looks up `Future` in this module.
     futures = SimpleNamespace(**vars(asyncio.futures) | {"Future": new_future})
     with _paused(loop), _converted(loop), patch.object(asyncio.base_events, "futures", futures):
         yield cast(IoLoop, loop)
@@ -348,7 +348,7 @@ def _paused(loop: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        # The interrupted iteration has counted its callbacks, and the block has run them.
+        # The interrupted iteration already counted its callbacks, but the block consumed them.
         loop._ready.extend(asyncio.Handle(lambda: None, (), loop) for _ in range(ready))
         vars(loop).update(state)
         asyncio._set_running_loop(loop)
@@ -358,7 +358,7 @@ def _paused(loop: Any) -> Iterator[None]:
 
 @contextmanager
 def _converted(loop: Any) -> Iterator[None]:
-    """Give a stopped loop the class `IoLoop`. What it has been doing goes on in the background."""
+    """Change a stopped loop's class to `IoLoop`. Its existing work continues in the background."""
     background, tasks = Call("the test", is_background=True), asyncio.all_tasks(loop)
     attributes, resolution = {*vars(loop)}, loop._clock_resolution
 

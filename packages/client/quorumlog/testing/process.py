@@ -1,4 +1,4 @@
-"""A simulated process: the real workers and clients, whose steps and writes meet the injected faults."""
+"""A simulated process: the real workers and clients, with faults injected into their steps and writes."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ if TYPE_CHECKING:
     from .simulation import Simulation
 
 FAILURES_MAX: Final = 8
-"""Failures of a step without a limit of attempts after which a run is given up. Faults cause fewer."""
+"""Abort a run after this many failures of a step with unlimited attempts. Injected faults cause fewer."""
 ROUNDS_MAX: Final = 100
-"""A workflow that continues as new this often is taken to be endless, unless the test has set `rounds`."""
+"""A workflow that continues as new this often is considered endless, unless the test sets `rounds`."""
 OVERDUE_S: Final = 2.0
-"""By how much a step that is made to hang exceeds its timeout: more than the first backoff, so that it ends
-after its retry."""
+"""How long a hanging step overruns its timeout. This exceeds the first backoff, so the attempt finishes after
+its retry."""
 _INTERRUPTED: Final = "its worker stopped during the last attempt"
 
 
 class HaltedByFault(Exception):
-    """The test has made a step fail after a point of no return, and the workflow has halted as it should."""
+    """A failure was injected after a point of no return, and the workflow halted as expected."""
 
 
 class Process:
@@ -54,9 +54,9 @@ class Process:
         self.simulation = simulation
         self.workers: dict[Workflows, Worker] = {}
         self.steps: set[asyncio.Task[Any]] = set()
-        """The tasks of the attempts that are running."""
+        """The tasks of the running attempts."""
         self.limited: set[str] = set()
-        """The steps with a limit of attempts, as GID/ID/action. They may fail any number of times."""
+        """The steps with an attempt limit, as GID/ID/action. They may fail any number of times."""
         self._clients: dict[object, ServiceClient] = {}
         self._coordinator = simulation.coordinator
         self.killed: asyncio.Future[None] = simulation.loop.create_future()
@@ -64,7 +64,7 @@ class Process:
         self.relay = SimulatedRelay(self)
 
     def worker_of(self, flows: Workflows) -> Worker:
-        """Return the worker of a service, after starting it if necessary."""
+        """Return a service's worker, starting it if necessary."""
         if flows not in self.workers:
             context = self.simulation.context
             settings = flows._settings._replace(attempts_max=FAILURES_MAX)
@@ -75,7 +75,7 @@ class Process:
         return self.workers[flows]
 
     def client_of(self, owner: object, service: str, cluster: Cluster) -> ServiceClient:
-        """Return what sends a client's requests to the coordinator in memory."""
+        """Return the `ServiceClient` that sends `owner`'s requests to the in-memory coordinator."""
         if owner not in self._clients:
             self._clients[owner] = _Client(service, self, cluster, Context())
         return self._clients[owner]
@@ -85,7 +85,7 @@ class Process:
             await worker.open()
 
     async def run(self, main: Coroutine[Any, Any, None]) -> bool:
-        """Run a coroutine, and return whether it has ended before this process was killed."""
+        """Run a coroutine, and return whether it finished before this process was killed."""
         running = asyncio.create_task(main)
         running.add_done_callback(lambda _: running.cancelled() or running.exception())
         await asyncio.wait([running, self.killed], return_when=asyncio.FIRST_COMPLETED)
@@ -95,7 +95,7 @@ class Process:
         return True
 
     def kill(self) -> None:
-        """Store nothing more and begin no further step. Running steps are cancelled, so they roll back."""
+        """Stop storing entries and starting steps. Running steps are cancelled, so they roll back."""
         if not self.killed.done():
             self.killed.set_result(None)
             for worker in self.workers.values():
@@ -107,7 +107,7 @@ class Process:
             await each.close()
 
     async def end(self) -> None:
-        """Kill the process, wait until nothing of it is left, and end its leases."""
+        """Kill the process, wait for its tasks to finish, and end its leases."""
         self.kill()
         await self.close_clients()
         with suppress(TimeoutError):
@@ -137,7 +137,7 @@ class Process:
                 except NotFound as error:
                     return Reply(404, json.dumps({"error": str(error)}))
                 except Rejected as error:
-                    text = str(error).removeprefix(f"transaction {gid}: ")  # the caller adds that again
+                    text = str(error).removeprefix(f"transaction {gid}: ")  # the caller adds the prefix again
                     return Reply(409, json.dumps({"error": text}))
         raise Unavailable(gid, "the worker has crashed")
 
@@ -161,7 +161,7 @@ class Process:
             return {}
         if route == "message":
             coordinator.send_message(request["gid"], request["name"], request["message_id"], request["data"])
-        elif route == "send" and request["event"] not in self.simulation.setup.events:  # those come first
+        elif route == "send" and request["event"] not in self.simulation.setup.events:  # preset ones win
             coordinator.send(request["gid"], request["event"], request["data"])
         elif route == "cancel":
             coordinator.cancel(request["gid"], request["data"])
@@ -177,11 +177,11 @@ class Process:
                 f"workflow {gid} has continued as new {ROUNDS_MAX} times. If it never ends, pass `rounds`"
             )
         writes = [*writes_of(command)]
-        for what, step_id in writes:
-            self.reach(Event(f"{what} is sent to the journal", step_id))
+        for description, step_id in writes:
+            self.reach(Event(f"{description} is sent to the journal", step_id))
         answer = self._coordinator.command(service, worker, command)
-        for what, step_id in writes:
-            self.reach(Event(f"{what} is stored", step_id))
+        for description, step_id in writes:
+            self.reach(Event(f"{description} is stored", step_id))
         if "suspend" in command and answer["is"] == "released":
             self.reach(Event("the workflow is suspended", gid))
         return answer
@@ -194,7 +194,7 @@ class Process:
 
 
 class _Client(ServiceClient):
-    """A client that does not wait on another event loop, since the test's own is stopped meanwhile."""
+    """A client that raises rather than wait on another event loop, which would block the test's loop."""
 
     async def wait(self, gid: str) -> Ended | None:
         if not isinstance(asyncio.get_running_loop(), IoLoop):
@@ -206,7 +206,7 @@ class _Client(ServiceClient):
 
 
 class _InstrumentedExecution(Execution):
-    """An execution whose steps meet the injected faults."""
+    """An execution that injects faults into its steps."""
 
     def __init__(self, process: Process, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -216,21 +216,21 @@ class _InstrumentedExecution(Execution):
     async def run(self, *arguments: Any) -> Ended:
         try:
             return await super().run(*arguments)
-        except Exception as error:  # it has halted, and nobody may be waiting for it
+        except Exception as error:  # the workflow halted, possibly with no caller waiting
             self._simulation.fail(HaltedByFault() if self._is_halted_by_fault(str(error)) else error)
             raise Gone from None
 
     def _is_halted_by_fault(self, reason: str) -> bool:
-        """Return whether an injected failure, or a crash in a step's last attempt, has halted it."""
+        """Return whether the halt is due to an injected failure or a crash in a step's last attempt."""
         return isinstance(self._halted, Irreversible) and (
             self._simulation.injector.has_failed_a_step or _INTERRUPTED in reason
         )
 
     def _can_fail(self, attempts: Attempts) -> bool:
-        """Return whether the test may make a step refuse or fail for good.
+        """Return whether the test may make a step refuse or fail permanently.
 
-        Not during a rollback, of which it may be a part. Nor a call of a workflow that exists already: that
-        would go on, whereas its refusal means that it was rolled back.
+        This is not allowed during a rollback, which the step may be part of, or for a call to an existing
+        workflow, which would keep running although a refusal implies that it was rolled back.
         """
         records = self._simulation.coordinator.records
         tested, action = records.get(self._simulation.gid), attempts._work.action
@@ -241,7 +241,7 @@ class _InstrumentedExecution(Execution):
         return True
 
     def start(self, operation: Operation) -> None:
-        operation.may_have_run |= self._simulation.setup.is_saga  # that also compensates a refused step
+        operation.may_have_run |= self._simulation.setup.is_saga  # a saga also compensates a refused step
         super().start(operation)
 
     def attempt(self, attempts: Attempts, action: Action) -> Awaitable[Any]:

@@ -1,10 +1,10 @@
-"""A simulated relay: the real poller and transports, on the test's own outbox tables.
+"""A simulated relay that runs the real poller and transports on the test's own outbox tables.
 
-Each delivery has two events: the message is claimed, and it is delivered. The relay can crash at both, which
-leaves a lease in the table, and at the second its response can be lost.
+Each delivery has two events: the claim and the delivery itself. The relay can crash at either, leaving a
+lease in the table, and the response to the delivery can be lost.
 
-A real relay polls forever, so a run would never be idle. This one polls when a step has ended or a workflow
-has begun, when `start` has added a message, and when a retry or a lease is due.
+A real relay polls forever, so a run would never become idle. The simulated relay polls only when a step
+finishes, a workflow starts, `start` adds a message, or a retry or lease is due.
 
 Consumers use the real inbox and barrier. Only the broker and the threads are left out.
 """
@@ -51,16 +51,16 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 IDLE_FAILURES_MAX: Final = 3
-"""After this many failures of a message while nothing else happens, the run does not wait for it."""
+"""The run stops waiting for a message after this many failures with no other activity."""
 
 TIMEOUT_S: Final = 10.0
-"""The default of `Relay`. With it, a lease lasts half a minute."""
+"""`Relay`'s default timeout, which results in 30-second leases."""
 POLL_S: Final = 0.01
 
 
 @contextmanager
 def outbox_clock(seconds: Callable[[], float]) -> Iterator[None]:
-    """Give the outbox a virtual clock. It begins at the real time, so that existing rows are due."""
+    """Give the outbox a virtual clock. It starts at the real time, so that existing rows are due."""
     began_ns = (table.now_ms() + 1) * 1_000_000
     clock = SimpleNamespace(monotonic=seconds, time_ns=lambda: began_ns + round(seconds() * 1e9))
     with ExitStack() as patches:
@@ -70,19 +70,19 @@ def outbox_clock(seconds: Callable[[], float]) -> Iterator[None]:
 
 
 class _Crash(Exception):
-    """The relay crashes, and the workers go on."""
+    """A crash of the relay alone, which leaves the workers running."""
 
 
 class SimulatedRelay:
-    """The relays and consumers of one process. They take turns, so that runs are deterministic."""
+    """The relays and consumers of one process. They run sequentially, to keep tests deterministic."""
 
     def __init__(self, process: Process) -> None:
         self.is_idle = asyncio.Event()
-        """Set while it has nothing left to deliver."""
+        """Set while there is nothing left to deliver."""
         self.stuck: dict[str, tuple[str, AttemptResult]] = {}
-        """The name and the last result of each undelivered message, by id. Not of those to workflows."""
+        """The name and last result of each undelivered message by id, except messages to workflows."""
         self.using_database = asyncio.Lock()
-        """A crash waits for this, since a driver that is cancelled may leave its connection broken."""
+        """A crash waits for this lock, since cancelling a driver may leave its connection broken."""
         self._process = process
         self._simulation = process.simulation
         self._services = process.simulation.setup.services
@@ -92,7 +92,7 @@ class SimulatedRelay:
         self._workflows._nodes = self  # type: ignore[assignment]
 
     def wake(self) -> None:
-        """Look at the tables again: they may have new messages, or rejected ones may be accepted now."""
+        """Poll the tables again, since there may be new messages, or rejected ones may now be accepted."""
         self._attempts_left.clear()
         self.is_idle.clear()
         self._is_woken.set()
@@ -138,7 +138,7 @@ class SimulatedRelay:
                 return await outbox.use(body)
 
     async def _next_due_s(self) -> float | None:
-        """Return the time until the next attempt that is worth waiting for; None if there is none."""
+        """Return the time until the next attempt worth waiting for, or None."""
         due = [
             due_ms
             for outbox in self._services.relays
@@ -155,9 +155,9 @@ class SimulatedRelay:
         if result.verdict is not Verdict.SUCCEEDED:
             attempts = IDLE_FAILURES_MAX + (message.failures_max if message.is_reversible else 0)
             is_same_state = next_state(message, result) == message.state
-            left = self._attempts_left.get(message.id, attempts) - 1
-            self._attempts_left[message.id] = left if is_same_state else IDLE_FAILURES_MAX
-            if not message.url.startswith("workflow://"):  # such a message may rightly come too late
+            remaining = self._attempts_left.get(message.id, attempts) - 1
+            self._attempts_left[message.id] = remaining if is_same_state else IDLE_FAILURES_MAX
+            if not message.url.startswith("workflow://"):  # such a message may legitimately arrive too late
                 self.stuck[message.id] = name, result
             injector.trace.append(f"    {name} stays in the outbox: {result.reason}")
             return result
@@ -168,7 +168,7 @@ class SimulatedRelay:
         return result
 
     def _reach(self, event: Event) -> None:
-        """Raise what stands for the fault at an event, if there is one."""
+        """Record an event, and raise the exception that simulates its fault, if any."""
         kind = self._process.reach(event)
         if kind == "relay crash":
             raise _Crash
@@ -208,7 +208,7 @@ class SimulatedRelay:
 
 
 def _name_of(message: Message) -> str:
-    """Describe a message in the same words in each run, so without its id."""
+    """Describe a message without its id, so that the description is the same in every run."""
     if message.url in (START_URL, START_WITH_FINGERPRINT_URL):
         return f"the start of {json.loads(message.payload)['function']}"
     if message.url == MESSAGE_URL:
@@ -221,10 +221,10 @@ def _name_of(message: Message) -> str:
 
 
 class Outbox:
-    """A table, and what delivers its messages."""
+    """An outbox table and the relay that delivers its messages."""
 
     def __init__(self, service: Source | Relay) -> None:
-        """Wrap a relay, or give a database one with the default settings. Raises TypeError."""
+        """Wrap a relay, or create a default relay for a database. Raises TypeError."""
         relay = service if isinstance(service, Relay) else Relay(service)
         self._relay = relay
         self._receiver = Receiver()
@@ -237,7 +237,7 @@ class Outbox:
         return result
 
     async def next_messages(self, database: Database) -> list[tuple[str, int]]:
-        """Return the id and the due time of the oldest message of each key, but not of other consumers."""
+        """Return the id and due time of each key's oldest message, skipping other consumers' messages."""
         query = "SELECT message_key, id, due_unix_ms, url FROM quorumlog_outbox WHERE is_open = 1"
         rows = await transact(database, lambda database: database.select(f"{query} ORDER BY number DESC"))
         oldest = {key: row for key, *row in rows}
@@ -248,7 +248,7 @@ class Outbox:
         ]
 
     def with_settings(self, message: Message) -> Message:
-        """Return a claimed message with the URLs to which it goes."""
+        """Return a claimed message with its destination URLs filled in."""
         return message
 
     async def deliver(self, message: Message, network: Network) -> AttemptResult:
@@ -257,7 +257,7 @@ class Outbox:
         calls._http = network  # type: ignore[assignment]
         try:
             return await calls.deliver(message)
-        except Exception as error:  # of an application, whose server would respond with 500
+        except Exception as error:  # raised by an application; a real server would respond with 500
             return failed(f"{type(error).__name__}: {error}")._replace(error=error)
 
 
@@ -265,7 +265,7 @@ class Subscriber(Outbox):
     """A consumer of a topic or a queue."""
 
     def __init__(self, source: str, service: Consumer | Callable[..., Any], outbox: Outbox | None) -> None:
-        """Wrap a consumer, or make one of a function and the database of `outbox`. Raises TypeError."""
+        """Wrap a consumer, or build one from a function and the database of `outbox`. Raises TypeError."""
         self._function: Function | None
         if isinstance(service, Consumer):
             super().__init__(service)
@@ -285,7 +285,7 @@ class Subscriber(Outbox):
         return self._receiver.url
 
     async def receive(self, message: Message, database: Database) -> None:
-        """Store what a producer has sent, unless it is a duplicate. A topic has one partition."""
+        """Store a producer's message unless it is a duplicate. Simulated topics have one partition."""
         has_key = message.url.startswith("kafka://") or message.message_key != message.id
         key = message.message_key.encode() if has_key else b""
         record = Record(message.id.encode(), key, message.payload.encode(), trace_fields(message.trace))
@@ -308,7 +308,7 @@ class Subscriber(Outbox):
 
 
 async def database_name(database: Database) -> str:
-    """Return the name or the file by which a test tells its databases apart."""
+    """Return the name or file path that identifies a database within a test."""
     if database.is_sqlite:
         rows = await database.select("SELECT file FROM pragma_database_list WHERE name = 'main'")
     else:

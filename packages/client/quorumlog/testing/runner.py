@@ -40,13 +40,13 @@ LINES_BEFORE_MAX: Final = 20
 
 @dataclass(frozen=True)
 class Outcome:
-    """How one test run of a workflow or saga ended. `everywhere` and `across_deploy` pass it to `check`.
+    """The outcome of one test run of a workflow or saga. `everywhere` and `across_deploy` pass it to `check`.
 
     Attributes:
         result: The workflow's result as a JSON value; None after a rollback, and for a saga.
-        rolled_back: The reason for the rollback, which is never empty; "" if it succeeded.
-        progress: The last value of `run.set_progress` that was stored, as a JSON value; None without one.
-        is_running: Whether the test has left the workflow unfinished, which only `rounds` allows.
+        rolled_back: The reason for the rollback, which is never empty; "" on success.
+        progress: The last stored value of `run.set_progress`, as a JSON value; None if there is none.
+        is_running: Whether the test left the workflow unfinished, which only `rounds` allows.
     """
 
     result: Any = None
@@ -63,12 +63,12 @@ class RunResult:
     trace: str
     error: Exception | None
     outcome: Outcome | None
-    """None if the error has kept the workflow from ending."""
+    """None if the error prevented the workflow from finishing."""
     record: Record | None
 
 
 def asynchronous(workflow: AnyWorkflow) -> Workflow[..., Any]:
-    """Return the `Workflow` that does the work of one without asyncio."""
+    """Return the `Workflow` behind a `SyncWorkflow`, or a `Workflow` unchanged."""
     return workflow._workflow if isinstance(workflow, SyncWorkflow) else workflow
 
 
@@ -96,18 +96,18 @@ def set_up(
         raise TypeError("pass a workflow, such as a function with @flows.workflow, or a saga")
     if start is not None and (arguments or not callable(start)):
         raise TypeError("`start` is a function that starts the workflow, and also gives it its arguments")
-    is_saga, found = isinstance(what, Saga), Services(services or {}, outbox)
+    is_saga, classified = isinstance(what, Saga), Services(services or {}, outbox)
     what = Workflows("saga").workflow(_steps_of(what)) if isinstance(what, Saga) else what
     workflow = None if what is None else asynchronous(what)
     setup = Setup(
         workflow,
         start or cast(Workflow[..., Any], workflow)._call(GID, arguments, {}),
-        found,
+        classified,
         {name: encode_event(value) for name, value in (events or {}).items()},
         [(name, to_json(each, "a message")) for name, sent in (messages or {}).items() for each in sent],
         [each._flows if isinstance(each, SyncWorkflows) else each for each in workers],
         rounds,
-        is_strict or bool(found.consumers),
+        is_strict or bool(classified.consumers),
         is_saga,
     )
     _check_deliveries(setup)
@@ -132,7 +132,7 @@ def _steps_of(saga: Saga) -> Callable[[Run], Any]:
 
 
 def _check_deliveries(setup: Setup) -> None:
-    """Raise ValueError if a coordinator would refuse the events and messages of a test."""
+    """Raise ValueError if a real coordinator would reject the test's events and messages."""
     run, now = State(""), machine.Now(0, 0, 0)
     for send, sent in (machine.send_event, setup.events.items()), (machine.send_message, setup.messages):
         for name, data in sent:
@@ -144,7 +144,7 @@ def _check_deliveries(setup: Setup) -> None:
 
 
 class Runner:
-    """Makes the runs of one test, inside its `with` block. That is the lifespan of the applications."""
+    """Executes the runs of one test. Its `with` block spans the applications' lifespans."""
 
     def __init__(self, setup: Setup, fresh: Callable[[], object]) -> None:
         self.runs = 0
@@ -164,17 +164,17 @@ class Runner:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for why in sorted(self._losses):  # not `warn`, which a filter could turn into a failure
-            warnings.showwarning(UserWarning(why), UserWarning, __file__, 0)
+        for reason in sorted(self._losses):  # not `warn`, which a filter could turn into a failure
+            warnings.showwarning(UserWarning(reason), UserWarning, __file__, 0)
         self._stack.close()
 
     def _announce(self, application: AsgiApplication, event: Literal["startup", "shutdown"]) -> None:
-        """Run one end of a lifespan. What it asks of a coordinator, such as a schedule, is forgotten."""
+        """Run a lifespan's startup or shutdown. Coordinator requests, such as schedules, are discarded."""
         with Simulation(self._loop, self._setup._replace(is_strict=False), ()).running():
             self._loop.run(application.announce(event, self._loop))
 
     def run_without_faults(self, check: Callable[[Outcome], object] | None) -> RunResult:
-        """Make the first run. If that fails, raise its own exception, with the trace as a note."""
+        """Execute the first run. If it fails, raise its own exception with the trace as a note."""
         first = self.run((), check)
         if first.error is not None:
             if first.events:
@@ -198,7 +198,7 @@ class Runner:
             self._check_id(simulation.gid)
             if check is not None and self._resolve("`check`", check(outcome)) is False:
                 raise AssertionError(f"`check` returned False for {outcome}")
-        except HaltedByFault:  # it has no outcome to check
+        except HaltedByFault:  # there is no outcome to check
             pass
         except Exception as raised:
             error = raised
@@ -218,13 +218,13 @@ class Runner:
         return RunResult(simulation.injector.events, "\n".join(trace), error, outcome, record)
 
     def _check_id(self, gid: str) -> None:
-        """Faults are placed by the ids of steps, so a workflow with another id would meet none."""
+        """Check that every run uses the same workflow id, since faults are placed by step id."""
         self._gid = self._gid or gid
         if gid != self._gid:
             raise ValueError(f"`start` must use the same workflow id in each run, not {self._gid} and {gid}")
 
     def _resolve(self, name: str, result: object) -> object:
-        """Return the result of a test's callback, after awaiting it if necessary."""
+        """Return the result of a test callback, awaiting it if necessary."""
 
         async def resolve(result: Awaitable[object]) -> object:
             with self._loop.calling(name):

@@ -1,4 +1,4 @@
-"""The services of a test: who answers at a URL, and who consumes a topic."""
+"""A test's services: the handlers of URLs and the consumers of topics."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ if TYPE_CHECKING:
     from .simulation import Simulation
 
 Service: TypeAlias = Callable[..., Any] | Consumer | Sequence[Callable[..., Any] | Consumer]
-"""For a URL prefix, an ASGI or WSGI application. For a whole URL, a function of the query and the body, which
-returns a `Response`. For a broker's URL, a `Consumer` or its function, or a list of those."""
+"""An ASGI or WSGI application for a URL prefix; a function from query and body to `Response` for a full URL;
+or a `Consumer`, its function, or a list of either for a broker URL."""
 
 
 class Services:
-    """The arguments `services` and `outbox`, sorted by their kinds."""
+    """The `services` and `outbox` arguments, grouped by kind."""
 
     def __init__(self, services: Mapping[str, Any], outbox: Source | Relay | None) -> None:
         """Classify the services. Raises TypeError and ValueError."""
         self.functions: dict[str, Callable[..., Any]] = {}
         self.consumers: dict[str, list[Subscriber]] = {}
         self._applications: dict[str, Any] = {}
-        """The applications by their URL prefixes, which end with a slash."""
-        own = [Outbox(each) for each in _as_list(outbox)]
+        """The applications by URL prefix. Each prefix ends with a slash."""
+        outboxes = [Outbox(each) for each in _as_list(outbox)]
         asgi: dict[int, AsgiApplication] = {}
         for url, service in services.items():
             if url.partition("://")[0] in BROKERS:
-                self.consumers[url] = _subscribers(url, _as_list(service), own[0] if own else None)
+                self.consumers[url] = _subscribers(url, _as_list(service), outboxes[0] if outboxes else None)
             elif not callable(service):
                 raise TypeError(f"{redact_url(url)} needs an ASGI or WSGI application, or a function")
             elif _is_asgi(service):
@@ -49,10 +49,10 @@ class Services:
             else:
                 self.functions[url] = service
         self.lifespans = [*asgi.values()]
-        self.relays: list[Outbox] = [*own, *(each for some in self.consumers.values() for each in some)]
+        self.relays: list[Outbox] = [*outboxes, *(each for some in self.consumers.values() for each in some)]
 
     def application_at(self, url: str) -> Any:
-        """Return the application with the longest prefix of whole segments; None if there is none."""
+        """Return the application whose prefix matches the most whole path segments, or None."""
         target = url.partition("?")[0] + "/"
         return self._applications.get(max(filter(target.startswith, self._applications), key=len, default=""))
 
@@ -72,17 +72,17 @@ def _subscribers(url: str, consumers: Sequence[Any], outbox: Outbox | None) -> l
 
 
 def _is_asgi(service: Callable[..., Any]) -> bool:
-    """Return whether it needs three arguments: scope, receive and send."""
+    """Return whether `service` requires three arguments: scope, receive and send."""
     return parameters_of(service).accepts(3) and not parameters_of(service).accepts(2)
 
 
 def _is_wsgi(service: Callable[..., Any]) -> bool:
-    """Return whether it has the parameter that PEP 3333 names. A function for one URL takes two as well."""
+    """Return whether `service` has PEP 3333's `start_response`. URL handlers also take two arguments."""
     return "start_response" in signature_of(service).parameters
 
 
 class Network:
-    """The `HttpClient` of simulated workers and relays. An exception of a service reaches its caller."""
+    """The `HttpClient` of simulated workers and relays. A service's exceptions propagate to the caller."""
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
@@ -109,7 +109,7 @@ class Network:
                     self._simulation.give_up(f"nobody answers at {redact_url(url)}: name it in `services`")
                 request = Request.of(method, url, params, headers, body.encode())
                 if isinstance(application, AsgiApplication):
-                    return await self._ask(application, request, timeout)
+                    return await self._serve(application, request, timeout)
                 reply: Reply = await run_blocking(answer_with_wsgi, application, request)
                 return reply
         except TimeoutError:
@@ -117,8 +117,8 @@ class Network:
                 raise
             return Reply(0, NO_ANSWER_IN_TIME)
 
-    async def _ask(self, application: AsgiApplication, request: Request, limit: asyncio.Timeout) -> Reply:
-        """Return the response after its background tasks. They have no timeout, and must not fail."""
+    async def _serve(self, application: AsgiApplication, request: Request, limit: asyncio.Timeout) -> Reply:
+        """Return the response once its background tasks finish. They have no timeout and must not fail."""
         replies: list[Reply] = []
 
         def on_response(reply: Reply) -> None:

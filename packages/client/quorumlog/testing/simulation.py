@@ -1,9 +1,8 @@
 """One run of a workflow with injected faults: the real `Worker`, on an in-memory coordinator.
 
-`Renaming` lets the old and the new code of a deploy live in different modules of one process. A journal names
-the module of each step's function and of each exception. In production, the new code replaces the old under
-the same name. In a test both are imported, and a replay would take `old.pay` and `new.pay` for two different
-steps.
+`Renaming` lets a deploy's old and new code live in different modules of one process. A journal records the
+module of each step function and exception. In production, the new code replaces the old under the same name.
+A test imports both, so a replay would otherwise treat `old.pay` and `new.pay` as different steps.
 """
 
 from __future__ import annotations
@@ -45,42 +44,42 @@ from .services import Network, Services
 
 GID: Final = "test-1"
 DOWNTIME_S: Final = 43_139.7
-"""The time from a crash to the next worker. Half a day less a minute changes the hour, minute and second,
+"""The delay between a crash and the next worker. Just under half a day changes the hour, minute and second,
 which exposes code that branches on the clock."""
 
 
 class Setup(NamedTuple):
-    """What all runs of a test have in common."""
+    """The configuration shared by all runs of a test."""
 
     workflow: Workflow[..., Any] | None
-    """None if the test is only of `start` and its messages."""
+    """None if only `start` and its messages are tested."""
     start: Call | Callable[[], object]
-    """The request that starts it, or the function of the test that does."""
+    """The request or test function that starts the workflow."""
     services: Services
     events: Mapping[str, str]
-    """As JSON, by name."""
+    """JSON values by event name."""
     messages: Sequence[tuple[str, str]]
-    """The name of each, and its value as JSON."""
+    """The name and JSON value of each message."""
     workers: Sequence[Workflows]
     """The workers of other services."""
     rounds: int | None
     is_strict: bool
-    """Whether a message that reaches nobody fails the test."""
+    """Whether an undeliverable message fails the test."""
     is_saga: bool = False
     successor: Workflow[..., Any] | None = None
     """The workflow after a deploy."""
 
 
 class Simulation:
-    """Runs a workflow and its children to their end, in a new process after each crash or deploy."""
+    """Runs a workflow and its children to completion, in a new process after each crash or deploy."""
 
     def __init__(self, loop: IoLoop, setup: Setup, faults: Sequence[Fault]) -> None:
         self.loop = loop
         self.setup = setup
         self.gid = ""
-        """The id of the workflow under test, once that has begun."""
+        """The id of the workflow under test, once it has started."""
         self.losses: set[str] = set()
-        """Why messages have reached nobody, if the test allows that."""
+        """The reasons why messages were undeliverable, if the test allows that."""
         self.outboxes_written: set[str] = set()
         self.outboxes_polled: set[str] = set()
         """The names of the databases that were written and polled."""
@@ -91,20 +90,20 @@ class Simulation:
         self.injector = Injector(faults, crash=lambda: self._process.kill(), cancel=self._cancel)
         self.context = copy_context()
         self.outside = Process(self)
-        """The process of `start`. It has only clients, and never crashes."""
+        """The process that runs `start`. It has only clients and never crashes."""
         self._process = Process(self)
         self._flows = [*([setup.workflow._flows] if setup.workflow else []), *setup.workers]
         """The services whose workers each process starts."""
         self._has_faults = bool(faults)
         self._has_paused = asyncio.Event()
-        """Set once `start` has returned, or waits for something. The workers begin only then."""
+        """Set once `start` returns or first waits. The workers do not start until then."""
         self._has_new_messages = False
         self._call_of_start = io_loop.Call("`start`", outlives_crashes=True)
         self._patches = ExitStack()
         self._error: Exception | None = None
 
     def run(self) -> Record | None:
-        """Return the workflow as it is at the end, or raise whatever keeps it from ending."""
+        """Return the workflow's final record, or raise the error that prevents it from finishing."""
         with self.running():
             try:
                 try:
@@ -128,7 +127,7 @@ class Simulation:
         return self.coordinator.records[self.gid]
 
     def _check_messages(self) -> None:
-        """Raise AssertionError if a message has reached nobody, unless the test allows that."""
+        """Raise AssertionError if a message was undeliverable, unless the test allows that."""
         for name in sorted(self.outboxes_written - self.outboxes_polled):
             self.note_loss(f"no relay delivers the messages in the database {name}: pass it as `outbox`")
         if self._error is not None:
@@ -167,7 +166,7 @@ class Simulation:
         await self._process.end()
 
     def _worker_of(self, flows: Workflows) -> ServiceClient:
-        """Return the worker of a service. One that the test has not named starts at its first use."""
+        """Return a service's worker. Workers that the test did not list start on first use."""
         if self.setup.successor and flows._settings.service == self._flows[0]._settings.service:
             flows = self._flows[0]  # the version that is deployed now
         if flows not in self._flows:
@@ -190,7 +189,7 @@ class Simulation:
         self.outboxes_written.add(await database_name(database))
 
     def _on_idle(self) -> bool:
-        """Before time passes, let the workers and the relay see what `start` has done."""
+        """Before the clock advances, let the workers and the relay pick up the effects of `start`."""
         has_work = self._has_new_messages or not self._has_paused.is_set()
         if has_work:
             self._has_new_messages = False
@@ -229,7 +228,7 @@ class Simulation:
                 with self.loop.calling(self._call_of_start):
                     await self.environment.call(self.setup.start)
         except Exception as error:
-            # A fault may have ended the workflow early, or have delayed its start.
+            # A fault may have ended the workflow early or delayed its start.
             if not (self._has_faults and isinstance(error, Rejected | RolledBack)):
                 self.fail(error)
         finally:
@@ -237,8 +236,8 @@ class Simulation:
             self._process.relay.wake()
 
     async def _work(self, start: asyncio.Task[None]) -> None:
-        """Start the workers, and wait for `start`, and for all workflows and messages."""
-        if self._error is not None:  # that of `start`, while no process was alive
+        """Start the workers, and wait for `start` and all workflows and messages to finish."""
+        if self._error is not None:  # `start` failed while no process was alive
             return
         workers, relay = [*map(self._process.worker_of, self._flows)], self._process.relay
         asyncio.create_task(relay.run())  # noqa: RUF006 - it ends with its process
@@ -253,7 +252,7 @@ class Simulation:
             await relay.is_idle.wait()
 
     def _deploy(self, successor: Workflow[..., Any]) -> Workflows:
-        """Make the journals look as if the old code had been in the modules of the new. Return its worker."""
+        """Rewrite the journals to use the new code's module names, and return the new worker."""
         assert self.setup.workflow is not None
         renaming = Renaming.between(self.setup.workflow.function, successor.function)
         for record in self.coordinator.records.values():
@@ -263,7 +262,7 @@ class Simulation:
         return successor._flows
 
     async def _make_late_calls(self) -> None:
-        """Deliver the delayed calls. Their retries have refused, so a barrier refuses them too."""
+        """Deliver the delayed calls. Their retries were refused, so a barrier refuses them too."""
         for name, action in self.injector.late.items():
             self.injector.trace.append(f"    {name} arrives only now")
             refusing = patch.object(Barrier, "call_on", side_effect=Refused("refusal injected by the test"))
@@ -271,7 +270,7 @@ class Simulation:
                 await action()
 
     def _on_start(self, gid: str) -> None:
-        """Recognize the workflow under test, and give each new one the events and messages of the test."""
+        """Identify the workflow under test, and send the test's events and messages to each new workflow."""
         record, workflow = self.coordinator.records[gid], self.setup.workflow
         is_tested = workflow is not None and (record.service, record.run.function) == (
             workflow._flows._settings.service,
@@ -301,27 +300,27 @@ class Simulation:
         self._process.kill()
 
     def give_up(self, reason: str) -> NoReturn:
-        """End the run, because the workflow cannot finish for a reason other than an injected fault."""
+        """Abort the run because the workflow cannot finish, for a reason other than an injected fault."""
         error = AssertionError(reason)
         error.__cause__ = self.injector.failure
         self.fail(error)
         raise Gone
 
     def note_loss(self, reason: str) -> None:
-        """Record that a message reaches nobody. That ends the run, unless the test allows it."""
+        """Record an undeliverable message. This fails the run unless the test allows it."""
         if self.setup.is_strict:
             self.fail(AssertionError(reason))
         else:
             self.losses.add(reason)
 
     def _cancel(self) -> None:
-        with suppress(Rejected):  # it has succeeded, or not begun
+        with suppress(Rejected):  # the workflow already succeeded, or has not started
             self.coordinator.cancel(self.gid, "injected by the test")
 
     # --- workflows that do not end --------------------------------------------------------------------------
 
     def _unfinished(self) -> list[Record]:
-        """Return the workflows that must still end. Those of a service without a worker need not."""
+        """Return the workflows that still have to finish, ignoring services without a worker."""
         services = {flows._settings.service for flows in self._process.workers}
         return [
             record
@@ -331,7 +330,7 @@ class Simulation:
         ]
 
     def _is_idle(self) -> bool:
-        """Return whether the test is of endless workflows, and they only wait for further messages."""
+        """Return whether the test allows endless workflows and all of them are only waiting for messages."""
         is_endless = self.setup.rounds is not None and not self._process.steps
         return is_endless and all(
             any(record.open_waits()) and not record.attention and not record.run.is_aborting
@@ -339,7 +338,7 @@ class Simulation:
         )
 
     def _explain_wait(self) -> Iterator[str]:
-        """Yield what the unfinished workflows are known to wait for."""
+        """Yield a note for each known reason why an unfinished workflow is waiting."""
         defined = {
             (flows._settings.service, name) for flows in self._process.workers for name in flows._functions
         }
@@ -365,14 +364,14 @@ class Simulation:
 
 
 class Renaming(NamedTuple):
-    """The module or package `old` stands for an earlier version of `new`."""
+    """A mapping from the module or package `old` to its later version, `new`."""
 
     old: str
     new: str
 
     @classmethod
     def between(cls, old: Callable[..., Any], new: Callable[..., Any]) -> Renaming:
-        """For functions in `v1.orders` and `v2.orders`, all of the package `v1` is renamed to `v2`."""
+        """Derive a renaming from two functions: `v1.orders` and `v2.orders` map the package `v1` to `v2`."""
         before, after = old.__module__.split("."), new.__module__.split(".")
         while len(before) > 1 and len(after) > 1 and before[-1] == after[-1]:
             del before[-1], after[-1]
@@ -386,7 +385,7 @@ class Renaming(NamedTuple):
         return self.new + name.removeprefix(self.old)
 
     def entry(self, entry: Entry) -> Entry:
-        """Return an entry of a journal as the new modules would have written it."""
+        """Return a journal entry as the new modules would have written it."""
         error = entry.error
         if entry.kind == "failed":
             error = self._origin(error)
@@ -400,7 +399,7 @@ class Renaming(NamedTuple):
         return f"{self.module(module)}:{name}" if colon else origin
 
     def hiding_old_refusals(self) -> AbstractContextManager[object]:
-        """Keep a replay from finding the subclasses of `Refused` that only the old code has."""
+        """Hide from replays the subclasses of `Refused` that exist only in the old code."""
         subclasses = refusals._subclasses
 
         def visible(base: type[Refused]) -> Iterator[type[Refused]]:

@@ -32,7 +32,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self, now_s: float = 0.0) -> None:
         self._virtual = _Selector(now_s)
         super().__init__(self._virtual)
-        # A float is this precise for a century. With a finer resolution, a due timer might never fire.
+        # A float keeps this precision for a century. With a finer resolution, a due timer might never fire.
         self._clock_resolution = 1e-6
 
     def time(self) -> float:
@@ -44,7 +44,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(
         self, executor: Any, func: Callable[[*Arguments], T], *args: *Arguments
     ) -> asyncio.Future[T]:
-        """Call `func` at once in this thread, so that no virtual time passes and runs are deterministic."""
+        """Call `func` directly in this thread, so that no virtual time passes and runs are deterministic."""
         result: asyncio.Future[T] = self.create_future()
         try:
             result.set_result(func(*args))

@@ -1,8 +1,8 @@
 """Workflows for programs without asyncio, such as scripts and services that use Flask or Django.
 
-`Workflows` does all the work, on an event loop in a background thread. Each running workflow function has its
-own thread too (`workflow_threads.py`). The classes here forward to the asynchronous ones, and block for
-their results. The declarations under TYPE_CHECKING describe the forwarded methods to type checkers.
+`Workflows` does all the work on an event loop in a background thread. Each running workflow function also has
+its own thread (`workflow_threads.py`). The classes here forward calls to their async counterparts and block
+until the result is ready. The stubs under TYPE_CHECKING declare the forwarded methods.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 THREADS_MAX: Final = 1_000
-"""Concurrent workflows in one worker (`slots.py`). Each holds a thread, until it ends or is suspended."""
+"""The limit on concurrent workflows per worker (`slots.py`). Each holds a thread unless it is suspended."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -72,9 +72,9 @@ def _blocking(method: Any, call: Callable[..., Any]) -> Any:
 
 
 class SyncRun:
-    """The context of one running workflow of `SyncWorkflows`. The function gets it as its first argument.
+    """The context of a running `SyncWorkflows` workflow, passed to the function as its first argument.
 
-    It is `Run` without `await`. Each method records its result, and returns the recorded one on replay.
+    This is `Run` without `await`. Each method records its result and returns the recorded result on replay.
     Besides the methods listed below, it has these members, which `help(Run)` describes in full:
 
         transaction(connect, work, *arguments, undo=None)  run `work` exactly once, in your own database
@@ -83,9 +83,9 @@ class SyncRun:
         event(name, *, timeout_s=None, returns=Any)        wait for an event, or raise TimeoutError
         receive(name, *, timeout_s=None, returns=Any)      wait for the next message
         lock(*keys)                                        exclude other workflows, and get a fencing token
-        point_of_no_return()                               refuse every later cancel
+        point_of_no_return()                               reject any later cancellation
         patched(name)                                      whether to take the new path of a change
-        continue_as_new(*args, **kwargs)                   begin again, with an empty journal
+        continue_as_new(*args, **kwargs)                   restart with an empty journal
         now(), uuid()                                      the time and a random UUID, the same on replay
         id, due, logger                                    its id, its scheduled time, a replay-aware logger
     """
@@ -165,16 +165,16 @@ class SyncRun:
 
         The step runs at least once: it runs again if the worker crashes before its result is recorded, so
         make it idempotent. If it raises anything but `Refused`, or times out, it is retried with exponential
-        backoff. By default there is no timeout, and no limit of attempts.
+        backoff. By default there is no timeout or attempt limit.
 
-        The arguments, the result and the exceptions are those of `Run.step`.
+        See `Run.step` for the arguments, result and exceptions.
         """
         return self._wait(
             self._run.step(function, *arguments, undo=undo, timeout_s=timeout_s, retry=retry, name=name)
         )
 
     def set_progress(self, value: Any) -> None:
-        """Publish how far the workflow is, as `Run.set_progress` does. A running step may call this too."""
+        """Publish the workflow's progress, like `Run.set_progress`. A running step may call this too."""
         if current_thread() is self._thread:
             self._wait(self._run.set_progress(value))
         else:
@@ -184,17 +184,17 @@ class SyncRun:
     def gather(self, *functions: Callable[[SyncRun], Result]) -> tuple[Result, ...]:
         """Run `functions` concurrently, and return their results as a tuple in the same order.
 
-        Each runs in its own thread, and gets its own `SyncRun` as its only argument. If one raises, the
-        others execute no further step, and the exception is raised here.
+        Each function runs in its own thread and receives its own `SyncRun` as its only argument. If one
+        raises, the others execute no further steps, and the exception propagates.
         """
         return self._wait(self._run.gather(*map(_as_coroutine, functions)))
 
     def as_finished(self, *functions: Callable[[SyncRun], Result]) -> Iterator[tuple[int, Result]]:
         """Run `functions` concurrently, and yield `(index, result)` as each finishes, like `as_completed`.
 
-        Each runs in its own thread, and gets its own `SyncRun` as its only argument. Indexes start at 0, and
-        the order is the same on replay. If you leave the loop or one raises, the others execute no further
-        step.
+        Each function runs in its own thread and receives its own `SyncRun` as its only argument. Indexes
+        start at 0, and the order is the same on replay. If you leave the loop or a function raises, the
+        others execute no further steps.
         """
         return _Race(self._race(functions))
 
@@ -212,7 +212,7 @@ class SyncRun:
                     # `anext` would hide the wait from `suspension.py`.
                     yield self._wait(race.asend(None))
         finally:
-            if current_thread() is self._thread:  # or the garbage collector has come to an ended workflow
+            if current_thread() is self._thread:  # otherwise a finished workflow is being garbage collected
                 with suppress(asyncio.CancelledError):  # a finalizer cannot raise, and the next step will
                     self._wait(leave())
 
@@ -258,15 +258,15 @@ def _as_coroutine(
 
 
 class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
-    """A durable function with blocking methods, as `SyncWorkflows.workflow` returns it. It is thread-safe.
+    """A thread-safe durable function with blocking methods, returned by `SyncWorkflows.workflow`.
 
-    It is `Workflow` without `await`. Besides the methods listed below, it has these members, which
+    This is `Workflow` without `await`. Besides the methods listed below, it has these members, which
     `help(Workflow)` describes in full:
 
         start(gid, *args, **kwargs)            start a workflow without waiting for its result
-        result(gid)                            wait for a workflow that has been started
-        status(gid)                            return whether it is running, or how it has ended
-        progress(gid)                          return what it has published with `set_progress`
+        result(gid)                            wait for an already started workflow
+        status(gid)                            return whether it is running, or how it ended
+        progress(gid)                          return the last value passed to `set_progress`
         send_message(gid, name, value=None)    send it a message; `message_id=` makes that idempotent
         send(gid, event, value=None)           send an event to a workflow
         cancel(gid, reason="")                 roll a workflow back
@@ -274,7 +274,7 @@ class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
         unschedule(name)                       remove a schedule
         name                                   the name of the function
 
-    Inside a running event loop, which they would block, the methods raise RuntimeError.
+    The methods raise RuntimeError inside a running event loop, which they would block.
     """
 
     def __init__(self, flows: SyncWorkflows, workflow: Workflow[Parameters, Result]) -> None:
@@ -368,15 +368,15 @@ class SyncWorkflows:
             order.run("order-1", "apple")
 
     Without `with`, the worker starts at `open` or on first use, and stops when the program exits. While it
-    runs, it also resumes the workflows of workers that have died. Under a server that forks, such as
+    runs, it also resumes the workflows of dead workers. Under a forking server, such as
     gunicorn, each process is a separate worker. A worker runs up to 1,000 workflows at a time, each in a
-    thread. Suspended ones do not count.
+    thread. Suspended workflows do not count.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Configure a worker: `SyncWorkflows(name, urls=None, *, token=None, ...)`, as for `Workflows`."""
         self._flows = Workflows(*args, **kwargs)
-        """Holds the registered functions, and is never started: each process runs a copy."""
+        """Holds the registered functions. It is never started: each process runs a copy."""
         self._opened: Workflows | None = None
         self._lock, self._closing = Lock(), RLock()
         self._is_closing = self._is_in_reloader = False
@@ -410,16 +410,16 @@ class SyncWorkflows:
 
         Use it as `@flows.workflow`, or with limits as `@flows.workflow(at_once=5, per_minute=100)`. The
         function must be deterministic: on replay it must execute the same steps in the same order. Its
-        arguments and result are converted by their annotations.
+        arguments and result are converted to their annotated types.
 
-        The options are those of `Workflows.workflow`. A workflow that is not suspended keeps its thread.
+        See `Workflows.workflow` for the options. A workflow keeps its thread unless it is suspended.
         Raises TypeError for a coroutine function or a generator.
         """
         decorate = _Decorator(self, self._flows.workflow(**options))
         return decorate if function is None else decorate(function)
 
     def open(self) -> Self:
-        """Start the worker unless it is running, and return this object. It resumes unfinished workflows.
+        """Start the worker if necessary, and return `self`. The worker resumes unfinished workflows.
 
         Raises:
             TransactionError: The coordinator cannot be reached, or rejects this worker.
@@ -429,19 +429,19 @@ class SyncWorkflows:
         return self
 
     def serve(self) -> None:
-        """Run the worker until the process gets SIGTERM or SIGINT, and then close it.
+        """Run the worker until the process receives SIGTERM or SIGINT, and then close it.
 
-        This is the main function of a process that is only a worker. Call it in the main thread.
+        Use this as the main function of a dedicated worker process. Call it in the main thread.
         """
         signals: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal handler
         with self, on_stop_signal(lambda: signals.put(None)):
             signals.get()
 
     def opened(self, context: Context | None = None) -> Workflows:
-        """Internal: return this process's running `Workflows`, after starting it if necessary.
+        """Internal: return this process's running `Workflows`, starting it if necessary.
 
-        Its workflows get `context`. By default they get an empty one, and not that of the first request.
-        Of a request to Flask they get only the application (`Applications`).
+        Workflows run in `context`, which defaults to an empty context rather than the first request's. They
+        inherit only the application from a Flask request (`Applications`).
         """
         background.check_no_loop()
         self.applications.note()
@@ -453,7 +453,7 @@ class SyncWorkflows:
                 background.result(context.run(background.begin, opened.__aenter__()))
                 self._opened = opened
                 atexit.register(self.close)
-                if not self._is_in_reloader:  # or the program itself uses the worker there
+                if not self._is_in_reloader:  # otherwise the program itself uses the worker in the reloader
                     self._watching = Context().run(background.begin, self._close_in_reloader())
             return self._opened
 
@@ -469,7 +469,7 @@ class SyncWorkflows:
     def close(self) -> None:
         """Stop the worker, and leave its unfinished workflows to other workers or to the next start.
 
-        Running steps get `grace_s` to finish. Closing it again does nothing.
+        Running steps have `grace_s` to finish. Repeated calls have no effect.
         """
         with self._closing:
             if self._opened is None or self._is_closing:  # a signal handler may re-enter this method
@@ -481,7 +481,7 @@ class SyncWorkflows:
             try:
                 background.result(background.begin(self._opened.__aexit__()))
             finally:
-                # Not earlier, or a step that is still running could start the worker again.
+                # Reset only now, or a step that is still running could restart the worker.
                 self._opened, self._is_closing, self.applications = None, False, Applications()
 
     def __enter__(self) -> Self:

@@ -19,9 +19,9 @@ Result = TypeVar("Result")
 class SyncWorkflowClient(Transactional):
     """Starts, awaits, signals and cancels the workflows of a service, in a program without asyncio.
 
-    It is `WorkflowClient` without `await`, and `help(WorkflowClient)` describes its methods in full. Threads
-    may share one client, and it may be created before a server forks. Inside a running event loop, which they
-    would block, its methods raise RuntimeError.
+    This is `WorkflowClient` without `await`; see `help(WorkflowClient)` for details. A client is thread-safe
+    and may be created before a server forks. Its methods raise RuntimeError inside a running event loop,
+    which they would block.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class SyncWorkflowClient(Transactional):
         cert: File = None,
         key: File = None,
     ) -> None:
-        """Create a client, as for `WorkflowClient`. It connects on first use."""
+        """Create a client that connects on first use. See `WorkflowClient` for the arguments."""
         self.name = name
         self._create = partial(WorkflowClient, name, urls, token=token, cacert=cacert, cert=cert, key=key)
         self._reset()
@@ -104,18 +104,18 @@ class SyncWorkflowClient(Transactional):
     @overload
     def result(self, gid: str, *, returns: Any = ..., timeout_s: float | None = None) -> Any: ...
     def result(self, gid: str, *, returns: Any = Any, timeout_s: float | None = None) -> Any:
-        """Wait until a workflow has ended, and return its result.
+        """Wait for a workflow to finish, and return its result.
 
-        Raises TimeoutError after `timeout_s`, if that is given. The workflow then goes on.
+        Raises TimeoutError after `timeout_s`, if given. The workflow keeps running.
         """
         if timeout_s is None:
             return _call(lambda: self._client.result(gid, returns=returns), awaits_workflow=True)
         if not timeout_s > 0:
             raise ValueError("timeout_s must be a positive number of seconds. `status` asks without waiting")
         background.check_no_loop()
-        begun = background.submit(self._client.result(gid, returns=returns))
+        future = background.submit(self._client.result(gid, returns=returns))
         try:
-            return background.result(begun, timeout_s)
+            return background.result(future, timeout_s)
         except TimeoutError:
             raise TimeoutError(f"no result of workflow {gid} within {timeout_s} s") from None
 
@@ -128,7 +128,7 @@ class SyncWorkflowClient(Transactional):
         return _call(lambda: self._client.progress(gid, returns=returns))
 
     def send_message(self, gid: str, name: str, value: Any = None, *, message_id: str | None = None) -> Ack:
-        """Send a message, which the workflow gets from `receive`. `message_id` makes this idempotent."""
+        """Send a message, which the workflow reads with `receive`. `message_id` makes this idempotent."""
         return _call(lambda: self._client.send_message(gid, name, value, message_id=message_id))
 
     def send(self, gid: str, event: str, value: Any = None) -> Ack:
@@ -136,7 +136,7 @@ class SyncWorkflowClient(Transactional):
         return _call(lambda: self._client.send(gid, event, value))
 
     def cancel(self, gid: str, reason: str = "") -> Ack:
-        """Request the rollback of a workflow. This does not wait for it."""
+        """Request the rollback of a workflow, without waiting for it to complete."""
         return _call(lambda: self._client.cancel(gid, reason))
 
 

@@ -1,4 +1,4 @@
-"""A client for processes that start and follow workflows, but run none."""
+"""A client for processes that start and monitor workflows but do not run them."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ Typed: TypeAlias = (
     | Callable[Concatenate[Run, Parameters], Awaitable[Result]]
     | Callable[Concatenate[SyncRun, Parameters], Result]
 )
-"""A workflow whose arguments and result a type checker knows: its function, with or without the decorator."""
+"""A workflow function, decorated or not, whose argument and result types are known to type checkers."""
 
 
 class Transactional:
-    """The methods of both clients that start workflows, and send messages, in a database transaction.
+    """Methods shared by both clients that start workflows and send messages in a database transaction.
 
-    Each request becomes a row of the outbox, which a relay delivers (`outbox/brokers/`). Its key is the
-    workflow id, so a message never overtakes its start. What the coordinator would always reject is refused
-    here, while the caller can still roll back.
+    Each request becomes an outbox row, which a relay delivers (`outbox/brokers/`). Rows are keyed by workflow
+    id, so a message never overtakes the start. Requests that the coordinator would always reject fail here,
+    while the caller can still roll back.
     """
 
     name: str
@@ -136,7 +136,7 @@ class Transactional:
         Args:
             connection: The connection, cursor or session with which you change your data. If it is
                 asynchronous, await the result.
-            workflow, gid, *args, **kwargs: As for `start`. The arguments may have 400,000 bytes as JSON.
+            workflow, gid, *args, **kwargs: As for `start`. Arguments are limited to 400,000 JSON bytes.
 
         Raises:
             Rejected: The id is invalid.
@@ -174,7 +174,7 @@ class Transactional:
     ) -> str | Awaitable[str]:
         """Send a message to a workflow if and only if your open database transaction commits.
 
-        It goes through the outbox like `start_in_transaction`, behind the start and the earlier messages of
+        It goes through the outbox like `start_in_transaction`, after the start and any earlier messages to
         this workflow. If the workflow has ended by then, the message stays in the outbox until you drop it.
 
         Args:
@@ -197,21 +197,21 @@ class Transactional:
         return store(connection, url, json.dumps(request), key=str(gid))
 
 
-def _check_size(text: str, what: str) -> None:
+def _check_size(text: str, subject: str) -> None:
     if (size := len(text.encode())) > DATA_BYTES_MAX:
-        raise ValueError(f"{what} may have {DATA_BYTES_MAX} bytes as JSON, and not {size}")
+        raise ValueError(f"{subject} may have {DATA_BYTES_MAX} bytes as JSON, and not {size}")
 
 
 class WorkflowClient(Transactional):
-    """Starts, awaits, signals and cancels the workflows of a service. It runs none: workers do that.
+    """Starts, awaits, signals and cancels the workflows of a service. Only workers run them.
 
         async with WorkflowClient("shop") as shop:
             await shop.start("order", "order-1", 3)
             print(await shop.result("order-1"))
 
-    Give a workflow by its name, or as the function itself. Then its arguments and its result are
-    type-checked, and converted by their annotations. Share one client in a process, and close it at the end.
-    Its methods raise `Unavailable` or `OutcomeUnknown` if the coordinator does not answer, and
+    Specify a workflow by name or pass the function itself, in which case the arguments and result are
+    type-checked and converted to their annotated types. Share one client per process, and close it on exit.
+    Methods raise `Unavailable` or `OutcomeUnknown` if the coordinator does not respond, and
     `WorkflowNotFound` if the service has no workflow with the id. Without asyncio, use `SyncWorkflowClient`.
     """
 
@@ -241,7 +241,7 @@ class WorkflowClient(Transactional):
 
     @property
     def client(self) -> ServiceClient:
-        """Internal: the client for the running event loop. Flask, for one, has a loop for each view."""
+        """Internal: the client for the running event loop. Flask, for example, uses one loop per view."""
         loop = asyncio.get_running_loop()
         if loop not in self._opened:
             for ended in filter(lambda each: each.is_closed(), [*self._opened]):
@@ -257,7 +257,7 @@ class WorkflowClient(Transactional):
             await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Calls that still wait raise RuntimeError, and their workflows go on."""
+        """Close the connections. Pending calls raise RuntimeError, and their workflows keep running."""
         if opened := self._opened.pop(asyncio.get_running_loop(), None):
             await opened.close()
         await self._transport.close()
@@ -284,7 +284,7 @@ class WorkflowClient(Transactional):
     async def start(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Ack:
         """Start the workflow with this id unless it exists, and return once the coordinator has stored it.
 
-        It waits for a worker that defines its function, and runs within the limits that the worker has set.
+        The workflow waits for a worker that defines its function, and runs within that worker's limits.
 
         Args:
             workflow: The workflow, or the name of its function.
@@ -292,11 +292,11 @@ class WorkflowClient(Transactional):
             *args, **kwargs: The function's arguments after `run`.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
-                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
-                If `workflow` is a name, every other keyword goes to the function, also `tags`.
+                Likewise, `tags` are searchable strings. `workflow_tags` sets them for any function.
+                If `workflow` is a name, all other keywords, including `tags`, go to the function.
 
         Raises:
-            Rejected: The id is invalid, or was used with another function or other arguments.
+            Rejected: The id is invalid, or was used with a different function or arguments.
         """
         return await self.client.start(Call.of(function_of(workflow), gid, args, kwargs))
 
@@ -320,7 +320,7 @@ class WorkflowClient(Transactional):
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     async def run(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Start a workflow like `start`, wait for it, and return its result. Raises what `result` does."""
+        """Start a workflow like `start`, wait for it, and return its result. Raises like `result`."""
         call = Call.of(function_of(workflow), gid, args, kwargs)
         return await self.client.run(call, result_type(call.function))
 
@@ -329,7 +329,7 @@ class WorkflowClient(Transactional):
     @overload
     async def result(self, gid: str, *, returns: Any = ...) -> Any: ...
     async def result(self, gid: str, *, returns: Any = Any) -> Any:
-        """Wait until a workflow has ended, and return its result. If the caller is cancelled, it goes on.
+        """Wait for a workflow to finish, and return its result. Cancelling the caller does not stop it.
 
         Args:
             gid: The workflow id.
@@ -338,8 +338,8 @@ class WorkflowClient(Transactional):
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
                 means that an operator stopped it without compensation.
-            NeedsAttention: It has halted in all workers, or none of the running workers defines its
-                function. That lasts until the code is corrected or an operator intervenes.
+            NeedsAttention: The workflow halted in all workers, or no running worker defines its
+                function. This lasts until the code is corrected or an operator intervenes.
         """
         return await self.client.result(gid, returns)
 
@@ -356,7 +356,7 @@ class WorkflowClient(Transactional):
     ) -> Ack:
         """Send a message to a workflow, which receives it with `Run.receive`, now or later.
 
-        The arguments and the exceptions are those of `Workflow.send_message`.
+        See `Workflow.send_message` for the arguments and exceptions.
         """
         return await self.client.send_message(gid, name, value, message_id)
 
@@ -365,5 +365,5 @@ class WorkflowClient(Transactional):
         return await self.client.send_event(gid, event, value)
 
     async def cancel(self, gid: str, reason: str = "") -> Ack:
-        """Request the rollback of a workflow, as `Workflow.cancel` does. This does not wait for it."""
+        """Request the rollback of a workflow without waiting for it to complete, like `Workflow.cancel`."""
         return await self.client.cancel(gid, reason)

@@ -22,12 +22,12 @@ class Limits(NamedTuple):
 
 
 class Definition(NamedTuple):
-    """A workflow function, as a worker has registered it."""
+    """A workflow function as registered by a worker."""
 
     function: Callable[..., Awaitable[Any]]
     limits: Limits = Limits()
     may_suspend: bool | None = None
-    """Whether it may be suspended. None allows that unless it might change the result."""
+    """Whether the workflow may be suspended. None allows suspension unless it might change the result."""
     headers: PrefixHeaders = PrefixHeaders({})
     """The headers for `Run.post`."""
 
@@ -37,9 +37,9 @@ class Retry:
     """The retry policy of a step: how often it is attempted, and the exponential backoff in between.
 
     Attributes:
-        attempts: The most attempts, the first included. After the last one, the step raises `StepFailed`. An
-            attempt during which the worker dies counts too, so 1 means at most once. The default, None,
-            retries until the step succeeds or is refused.
+        attempts: The maximum number of attempts, including the first. After the last, the step raises
+            `StepFailed`. An attempt during which the worker dies counts too, so 1 means at most once. The
+            default, None, retries until the step succeeds or is refused.
         first_s: The backoff after the first failure, in seconds. It doubles each time, and has jitter.
         max_s: The longest backoff. Defaults to 60 seconds, or to `first_s` if that is longer.
 
@@ -86,7 +86,7 @@ class StepOptions(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """When to start a workflow periodically. Pass it to `Workflow.schedule`.
+    """A schedule for starting a workflow periodically. Pass it to `Workflow.schedule`.
 
     Attributes:
         cron: A cron expression such as `30 3 * * mon-fri`: minute, hour, day of the month, month and day of
@@ -95,8 +95,8 @@ class Schedule(NamedTuple):
             a multiple of it.
         zone: An IANA time zone, such as "Europe/Berlin". Defaults to "UTC". A time that daylight saving skips
             or repeats is due once.
-        missed: The catch-up policy after no worker, or no cluster, ran for over a minute: start only the
-            "last" missed run (the default), "all" of them, or "none".
+        missed: The catch-up policy after all workers or the cluster were down for over a minute: start only
+            the "last" missed run (the default), "all" of them, or "none".
     """
 
     cron: str

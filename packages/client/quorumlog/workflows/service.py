@@ -1,4 +1,4 @@
-"""The asyncio API with which a service defines its workflows, and becomes a worker."""
+"""The asyncio API that a service uses to define its workflows and run a worker."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ ATTEMPTS_MAX: Final = 6
 
 
 class Workflow(HasFunction, Generic[Parameters, Result]):
-    """A durable function, which resumes after a crash. `Workflows.workflow` returns it.
+    """A durable function that resumes after a crash. Returned by `Workflows.workflow`.
 
     Its methods work only inside the `async with` block of its `Workflows`, and raise RuntimeError elsewhere.
-    They raise `Unavailable` or `OutcomeUnknown` if the coordinator does not answer, and are safe to retry.
-    `PolicyUnmet`, a subclass of the latter, means that the request is stored, but the ack policy is unmet.
+    They raise `Unavailable` or `OutcomeUnknown` if the coordinator does not respond, and are safe to retry.
+    `PolicyUnmet`, an `OutcomeUnknown`, means that the request is stored but the ack policy is unmet.
 
     Attributes:
         name: The name of the function, which identifies it across workers.
@@ -82,18 +82,18 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
         Args:
             gid: The workflow id, which is its idempotency key: up to 128 printable characters without spaces.
-            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+            *args, **kwargs: The function's arguments after `run`, converted to their annotated types.
                 The keyword `fingerprint`, unless the function accepts it, is a string that identifies the
                 work. If two starts of an id both have one, it is compared in place of the arguments.
-                Likewise `tags` are strings to search by. `workflow_tags` gives them for any function.
+                Likewise, `tags` are searchable strings. `workflow_tags` sets them for any function.
 
         Raises:
             RolledBack: The workflow was refused or cancelled, and is compensated. The subclass `Stopped`
                 means that an operator stopped it without compensation.
-            NeedsAttention: It is blocked, for example by nondeterminism, until the code is corrected or an
-                operator intervenes.
-            Rejected: The id is invalid, or was used with another function or other arguments.
-            Unavailable, OutcomeUnknown: The coordinator did not answer. Retry with the same id.
+            NeedsAttention: The workflow is blocked, for example by nondeterminism, until the code is
+                corrected or an operator intervenes.
+            Rejected: The id is invalid, or was used with a different function or arguments.
+            Unavailable, OutcomeUnknown: The coordinator did not respond. Retry with the same id.
             Exception: Whatever the workflow function itself raises, if it runs in this process.
         """
         call = self._call(gid, args, kwargs)
@@ -115,12 +115,12 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
             gid, *args, **kwargs: As for `run`.
 
         Raises:
-            Rejected: The id is invalid, or was used with another function or other arguments.
+            Rejected: The id is invalid, or was used with a different function or arguments.
         """
         return await self._flows.worker.start(self._call(gid, args, kwargs))
 
     async def result(self, gid: str) -> Result:
-        """Wait for a workflow that has been started, and return its result. Raises what `run` does."""
+        """Wait for an already started workflow, and return its result. Raises the same errors as `run`."""
         result: Result = await self._flows.worker.result(gid, result_type(self.function))
         return result
 
@@ -143,7 +143,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
         Args:
             name: The name of the schedule.
             when: The times at which it is due.
-            *args, **kwargs: The function's arguments after `run`, which are converted by their annotations.
+            *args, **kwargs: The function's arguments after `run`, converted to their annotated types.
 
         Raises:
             Rejected: The name or the schedule is invalid.
@@ -171,7 +171,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
         Raises:
             Rejected: There is no such workflow; it has ended or is being rolled back; it has an event
-                of this name with a different value; or the value has over 400,000 bytes.
+                of this name with a different value; or the value exceeds 400,000 bytes.
             ValueError: The value is not JSON.
         """
         return await self._flows.worker.send_event(gid, event, value)
@@ -183,24 +183,24 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
         Args:
             gid: The workflow id.
-            name: The name of the message. Any number of messages may have the same.
+            name: The name of the message. Any number of messages may share a name.
             value: Any JSON value, model or dataclass. Defaults to None.
             message_id: Makes this idempotent: a message whose id is among the workflow's last 10,000 is not
-                delivered again. Without it, each call sends a message. A workflow must give one, unless it
+                delivered again. Without it, each call sends a message. A workflow must pass an id, unless it
                 sends in a step.
 
         Raises:
             Rejected: This service has no such workflow; it has ended or is being rolled back; the id was used
-                for a different message; or the value has over 400,000 bytes.
+                for a different message; or the value exceeds 400,000 bytes.
             ValueError: The value is not JSON.
         """
         return await self._flows.worker.send_message(gid, name, value, message_id)
 
     async def cancel(self, gid: str, reason: str = "") -> Ack:
-        """Request the rollback of a workflow, on whichever worker it runs. This does not wait for it.
+        """Request the rollback of a workflow on any worker, without waiting for it to complete.
 
-        A step that runs in a thread finishes, an async one is cancelled, and so are the child workflows that
-        it waits for. Then its steps are compensated, and callers of `run` get `RolledBack`.
+        A step running in a thread is allowed to finish. An async step is cancelled, as are awaited child
+        workflows. The steps are then compensated, and `run` raises `RolledBack` in its callers.
 
         Args:
             gid: The workflow id.
@@ -229,9 +229,9 @@ class Workflows:
         async with flows:
             await order.run("order-1", "apple")
 
-    The worker runs during the `async with` block; in a web service, enter that in the application's lifespan.
-    It executes the workflows that this process starts, and takes over queued and scheduled ones and those of
-    workers that have died. Entering the block raises a `TransactionError` if the coordinator cannot be
+    The worker runs during the `async with` block, which a web service should enter in its lifespan. It
+    executes the workflows that this process starts, and picks up queued and scheduled workflows as well as
+    those of dead workers. Entering the block raises a `TransactionError` if the coordinator cannot be
     reached. Without asyncio, use `SyncWorkflows`.
     """
 
@@ -261,21 +261,21 @@ class Workflows:
             urls, token, cacert, cert, key: How to reach the coordinator, as for `Coordinator`. The default is
                 QUORUMLOG_COORDINATOR in the environment, or else the nodes of `quorumlog cluster start`.
             patience_s: The heartbeat timeout in seconds: how long this worker may be silent before others
-                take its workflows over. Defaults to 5, and must be at least 2.
+                take over its workflows. Defaults to 5, and must be at least 2.
             attempts_max: After this many consecutive failures of a step, its workflow is flagged as needing
                 attention. Defaults to 6. It is not a retry limit: the step is still retried.
             signing_secret: One or more secrets that sign the calls of `run.post`. Defaults to the environment
                 variable QUORUMLOG_SIGNING_SECRET, if it is set.
             headers: HTTP headers for `run.post` by URL prefix, which are never stored or logged. For example
                 `{"https://stock.example": {"Authorization": "Bearer ..."}}`. None by default.
-            grace_s: How long running steps get to finish when the worker shuts down. Defaults to 3 seconds.
+            grace_s: How long running steps have to finish when the worker shuts down. Defaults to 3 seconds.
             running_max: While this many of its workflows are working, and not just waiting, the worker takes
                 no more from the cluster. It still runs those that it starts itself. Defaults to 1,000.
-            suspend_after_s: A workflow that has only waited for this long leaves the worker's memory, and is
-                replayed when its wait is over. Defaults to 10 seconds; `math.inf` turns that off.
+            suspend_after_s: A workflow that has been waiting for this long is evicted from the worker's
+                memory, and replayed when its wait ends. Defaults to 10 seconds; `math.inf` disables this.
             hide_values: True hides the arguments, results, messages and error messages of this service's
                 workflows from operators. The cluster keeps the setting until a worker passes False. The
-                default, None, leaves it as it is; at first, values are shown.
+                default, None, leaves it unchanged. Values are initially shown.
 
         Raises:
             ValueError: A number is out of range, or a secret or a header is malformed.
@@ -293,7 +293,7 @@ class Workflows:
         )._replace(hide_values=self._hide_values)
         self._set_hidden("", hide_values)
         self._urls, self._token, self._tls = urls, token, TlsFiles(cacert, cert, key)
-        configured_keys(signing_secret)  # only checks them: the environment may be loaded before the start
+        configured_keys(signing_secret)  # validate only: the environment may change before the start
         self._secrets, self._headers = signing_secret, PrefixHeaders({} if headers is None else headers)
         self._worker: Worker | None = None
         self._transport: Transport | None = None
@@ -325,12 +325,12 @@ class Workflows:
 
         Use it as `@flows.workflow`, or with limits as `@flows.workflow(at_once=5, per_minute=100)`. The
         function must be deterministic: on replay it must execute the same steps in the same order. Its
-        arguments and result are converted by their annotations.
+        arguments and result are converted to their annotated types.
 
         Args:
             function: The workflow function. Its name identifies it across workers.
             at_once: The concurrency limit: how many of these workflows may run at a time, across all workers.
-                Further ones wait in a queue. The default, 0, means no limit.
+                The rest wait in a queue. The default, 0, means no limit.
             per_minute: The rate limit: how many may start per minute, across all workers. The default, 0,
                 means no limit.
             suspend: Whether these workflows leave their worker's memory during long waits. By default they
@@ -377,7 +377,7 @@ class Workflows:
             self._hide_values[function] = hide_values
 
     def clone(self, threads_max: int) -> Workflows:
-        """Internal: return a new worker with the same functions, which runs up to `threads_max` at a time."""
+        """Internal: return a new worker with the same functions, limited to `threads_max` threads."""
         flows = Workflows(
             self._settings.service,
             self._urls,
@@ -409,10 +409,10 @@ class Workflows:
             await self.close()
 
     async def serve(self) -> None:
-        """Run the worker until the process gets SIGTERM or SIGINT, and then close it.
+        """Run the worker until the process receives SIGTERM or SIGINT, and then close it.
 
-        This is the main function of a process that is only a worker: `asyncio.run(flows.serve())`. It must
-        run in the main thread.
+        Use this as the main function of a dedicated worker process: `asyncio.run(flows.serve())`. It must run
+        in the main thread.
         """
         loop, stopped = asyncio.get_running_loop(), asyncio.Event()
         async with self:
@@ -436,8 +436,8 @@ class Workflows:
     async def close(self) -> None:
         """Stop the worker, and leave its unfinished workflows to other workers or to the next start.
 
-        Running steps get `grace_s` to finish. Closing it again does nothing. Leaving the `async with`
-        block calls this.
+        Running steps have `grace_s` to finish. Repeated calls have no effect. Leaving the `async with` block
+        calls this method.
         """
         async with self._end:  # concurrent callers wait until it is closed
             worker, transport = self._worker, self._transport
@@ -454,7 +454,7 @@ class Workflows:
 
 @contextmanager
 def on_stop_signal(callback: Callable[[], object]) -> Iterator[None]:
-    """Call `callback` as the handler of SIGINT and SIGTERM during the block. Only for the main thread."""
+    """Install `callback` as the SIGINT and SIGTERM handler during the block. Main thread only."""
     previous = {each: signal.signal(each, lambda *_: callback()) for each in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield

@@ -1,21 +1,21 @@
-"""The exceptions with which the engine stops a workflow's function, or its own work."""
+"""The exceptions that the engine uses to stop a workflow function or its own work."""
 
 from __future__ import annotations
 
 
 class Gone(BaseException):
-    """This worker runs the workflow no further: it has lost it, has halted it, or is shutting down.
+    """This worker stopped running the workflow: it lost the claim, halted the workflow, or is shutting down.
 
-    It bypasses `except Exception`, and every further step raises it again.
+    This exception bypasses `except Exception`, and every further step raises it again.
     """
 
 
 class Cancelled(BaseException):
-    """The workflow or branch must execute no further step. It bypasses `except Exception`."""
+    """The workflow or branch must not execute further steps. Bypasses `except Exception`."""
 
 
 class Continued(BaseException):
-    """The function has ended with `Run.continue_as_new`. It bypasses `except Exception`."""
+    """The function called `Run.continue_as_new`. Bypasses `except Exception`."""
 
     def __init__(self, arguments: str = "") -> None:
         super().__init__()  # without the arguments, so that no traceback shows them
@@ -24,7 +24,7 @@ class Continued(BaseException):
 
 
 class Halted(Exception):
-    """The workflow cannot go on, for example because of nondeterminism. Its function never gets this."""
+    """The workflow cannot continue, for example because of nondeterminism. Never raised into its function."""
 
 
 class Held(Halted):
@@ -32,4 +32,4 @@ class Held(Halted):
 
 
 class ResultLost(Halted):
-    """A step was executed, but its result cannot be stored. So no worker may retry it by itself."""
+    """A step was executed but its result cannot be stored, so no worker may retry it automatically."""

@@ -1,1 +1,1 @@
-"""Calls of workflows from any process, or from another workflow: start, await, signal and cancel."""
+"""Calls to workflows from any process or from another workflow: start, await, signal and cancel."""

@@ -1,14 +1,14 @@
-"""The calls from one workflow to another: start, run, await the result, send and cancel.
+"""Calls from one workflow to another: start, run, await the result, send and cancel.
 
-    made by                     the journal gets                  so that
+    made by                     the journal records               so that
     --------------------------  --------------------------------  -------------------------------------------
     the function itself         `call`, and then its outcome      a replay does not make the call again
-    a step or a compensation    `request`, before it is sent      a rerun is refused, and a retry of the step
+    a step or a compensation    `request`, before it is sent      a rerun is rejected, and a retried step
                                                                   sends no message twice
-    either, to await a child    `child`, before that is created   a rollback cancels the child
+    either, to await a child    `child`, before it is created     a rollback cancels the child
 
-A call of the function takes no step id, so a deploy may add or remove one, unless a replay could take it for
-another (`child_ids.py`). It goes unrecorded if the journal is already further, as after such a deploy.
+A call made by the function has no step id, so a deploy may add or remove one unless a replay could mistake it
+for another (`child_ids.py`). It is not recorded if the journal is already past it, as after such a deploy.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Client(Protocol):
 
 
 class Starter(NamedTuple):
-    """The call that has created a workflow, which the coordinator keeps as text."""
+    """The call that created a workflow. The coordinator stores it as text."""
 
     verb: str
     round: str
@@ -84,7 +84,7 @@ class Starter(NamedTuple):
 
 
 class ChildCall:
-    """One call about the workflow `gid`. Its public methods are those of `ServiceClient`."""
+    """A single call to the workflow `gid`. Its public methods mirror `ServiceClient`'s."""
 
     def __init__(self, client: Client, caller: Caller, gid: str) -> None:
         self._client = client
@@ -94,12 +94,12 @@ class ChildCall:
         self._execution = caller.execution
         self._children = caller.execution.children
         self._is_local = client.is_in(caller.execution.cluster)
-        """Whether both workflows are in one cluster. Only then can one be the other's child."""
+        """Whether both workflows are in the same cluster, which a parent and its child must be."""
         self._place = Entry("child")
         self._key = ""
-        """What identifies the call in a replay."""
+        """The key that identifies the call in a replay."""
         self._inputs: Inputs | None = None
-        """The data that a call of the function passes."""
+        """The data passed, if the function itself makes the call."""
 
     async def start(self, call: Call) -> None:
         async def request(caller: Caller) -> None:
@@ -123,7 +123,7 @@ class ChildCall:
         return await self._await(self._entry("result"), request)
 
     async def send(self, route: str, body: Mapping[str, str], *, has_id: bool = True) -> None:
-        """Send an event or a message. Without `has_id`, the message has a random one."""
+        """Send an event or a message. If `has_id` is false, the message's id is random."""
 
         async def request(caller: Caller) -> None:
             fields, nonce = dict(body), await self._record(caller, "send")
@@ -141,10 +141,10 @@ class ChildCall:
         await self._perform(entry, request, detail)
 
     async def cancel(self, reason: str) -> None:
-        """Cancel the workflow. A compensation that cancels what its workflow has started waits for its end.
+        """Cancel the workflow. A compensation that cancels a workflow started here also waits for it to end.
 
-        If its step has not succeeded, the other workflow may not exist. There is nothing to cancel then, but
-        the start may still be on its way, also from an earlier worker. So the coordinator reserves the id.
+        If the compensated step did not succeed, the other workflow may not exist. Its start may still be in
+        flight, however, even from an earlier worker, so the coordinator reserves the id.
         """
 
         async def request(caller: Caller) -> None:
@@ -167,13 +167,13 @@ class ChildCall:
 
         await self._perform(self._entry("cancel"), request)
 
-    # --- who calls ------------------------------------------------------------------------------------------
+    # --- callers --------------------------------------------------------------------------------------------
 
     def _entry(self, verb: Verb) -> Entry:
         return Entry("call", type=verb, name=self._gid)
 
     def _entry_of_start(self, verb: Verb, call: Call) -> Entry:
-        """Return the entry for a start. As in any retry, a fingerprint stands for the arguments."""
+        """Return the entry for a start. As in any retry, a fingerprint replaces the arguments."""
         if not isinstance(self._caller, Branch):
             return self._entry(verb)
         entry = self._entry(verb)._replace(data=describe_start(call.gid, call.name, call.arguments))
@@ -186,7 +186,7 @@ class ChildCall:
         return entry._replace(sibling=self._inputs.fingerprint.encode())
 
     def _compare(self, entry: Entry) -> None:
-        """Halt if a call of the function, or a step that is only a call, differs from the journal."""
+        """Halt if a call made by the function, or a step that is only a call, differs from the journal."""
         caller, execution = self._caller, self._execution
         if caller.is_undo:
             return
@@ -211,7 +211,7 @@ class ChildCall:
         caller, execution, verb = self._caller, self._execution, entry.type
         self._key = key_of(entry, detail)
         if isinstance(caller, Branch) and execution.is_terminated and execution.journal.ended is None:
-            raise Gone  # it is unwound, as at a suspension
+            raise Gone  # the function is being unwound, as for a suspension
         self._compare(entry)
         if not isinstance(caller, Branch):
             return await _in_loop(execution.loop, _awaited(request, caller))
@@ -223,7 +223,7 @@ class ChildCall:
             is_cleanup = caller.scope.is_closed
             try:
                 outcome = await caller.execution.perform(operation)
-            except Cancelled:  # a function may still tell others, as in a `finally` block
+            except Cancelled:  # a function may still notify other workflows, e.g. in `finally`
                 if is_wait or (verb == "start" and not is_cleanup):
                     raise
             else:
@@ -234,10 +234,10 @@ class ChildCall:
         try:
             return await self._with_retries(request, caller)
         finally:
-            execution.may_suspend = False  # a late replay could find that the cluster has forgotten the other
+            execution.may_suspend = False  # the other workflow may be deleted before a late replay
 
     async def _outcome(self, request: Request) -> Entry:
-        """Make a call of the function, and return the entry for its outcome."""
+        """Make a call on behalf of the function, and return the entry for its outcome."""
         caller = CALLER.get()
         assert caller is not None
         try:
@@ -248,7 +248,7 @@ class ChildCall:
         if ended is None:
             return Entry("done", data="null")
         if ended.succeeded and not self._execution.reserve_space(ended.text):
-            return Entry("done")  # the function asks for this result each time
+            return Entry("done")  # the function fetches this result again on every replay
         return entry_of(self._gid, ended)
 
     def _restore(self, outcome: Entry) -> Ended:
@@ -258,7 +258,7 @@ class ChildCall:
         return ended_of(self._gid, outcome)
 
     async def _with_retries(self, request: Request, caller: Caller) -> Ended | None:
-        """Send a request, and retry through outages and halts of the other workflow, which a replay skips."""
+        """Send a request, retrying through outages and halts of the other workflow. Replays skip both."""
         retries = 0
         try:
             while True:
@@ -270,7 +270,7 @@ class ChildCall:
                         raise
                     if isinstance(error, NeedsAttention):
                         self._flag(f"it waits for a child that has halted: {error}")
-                    with self._children.awaiting(""):  # nothing would wake it from a suspension
+                    with self._children.awaiting(""):  # nothing would wake this workflow from a suspension
                         await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
                     retries += 1
         finally:
@@ -280,10 +280,10 @@ class ChildCall:
         if not self._execution.is_terminated:
             self._execution.health.flag(f"child {self._gid}", attention)
 
-    # --- what the journal gets ------------------------------------------------------------------------------
+    # --- journal entries ------------------------------------------------------------------------------------
 
     async def _record(self, caller: Caller, verb: Verb) -> str:
-        """Store that a request is about to be sent. Return a random text for its step, or "". Raises Gone."""
+        """Record that a request is about to be sent. Return its step's nonce, or "". Raises Gone."""
         if not isinstance(caller, Attempts):
             return ""
         step, nonce = caller.operation.entry, ""
@@ -297,17 +297,17 @@ class ChildCall:
                 nonce = await self._children.record_request(entry)
         except Gone:
             ended = self._execution.journal.ended
-            if ended is None or not ended.succeeded:  # a step may outlive a workflow that has succeeded
+            if ended is None or not ended.succeeded:  # a step may outlive a successful workflow
                 raise
         await self._block_if_rewound(caller)
         return nonce
 
     async def _adopt(self, caller: Caller, verb: Verb) -> str:
-        """Store that the workflow is awaited. Return the id of its parent; "" if it is no child."""
+        """Record that the workflow is awaited. Return its parent's id, or "" if it is not a child."""
         if caller.is_undo or not self._is_local:
             await self._record(caller, verb)
             return ""
-        _begin_awaiting_step(caller)  # its beginning is stored together with the child
+        _begin_awaiting_step(caller)  # the step's start is stored together with the child
         entry = self._place if self._place.name and caller is self._caller else caller.note_child(self._gid)
         await self._children.record(entry._replace(type=verb))
         await self._block_if_rewound(caller)
@@ -365,7 +365,7 @@ def _compensates_unfinished_step(caller: Caller) -> bool:
 
 
 def _begin_awaiting_step(caller: Caller) -> str:
-    """Record the beginning of a step that only awaits a workflow, and return its id; "" for any other."""
+    """If the caller is a step that only awaits a workflow, record its start and return its id, or else ""."""
     if not (isinstance(caller, Attempts) and caller.is_only_a_call):
         return ""
     caller.execution.replay.record_beginning(caller.operation)
@@ -377,7 +377,7 @@ async def _awaited(request: Request, caller: Caller) -> Ended | None:
 
 
 def _in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
-    """Run a coroutine on `loop`. A step in a thread may use a client on another loop than its workflow's."""
+    """Run a coroutine on `loop`. A step in a thread may use a client on a loop other than its workflow's."""
     if loop is asyncio.get_running_loop():
         return coroutine
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, loop))

@@ -1,4 +1,4 @@
-"""The requests to start a workflow and to send it a message, validated and encoded."""
+"""Validation and encoding of requests that start a workflow or send it a message."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Call(NamedTuple):
     gid: str
     name: str
     function: Callable[..., Any]
-    """Its signature and annotations describe the arguments."""
+    """The function whose signature and annotations describe the arguments."""
     arguments: str
     limits: Limits = Limits()
     fingerprint_hash: str = ""
@@ -45,14 +45,14 @@ class Call(NamedTuple):
         """Validate and encode a start. Raises TypeError if the function does not accept the arguments,
         ValueError for invalid tags, and Rejected for an invalid id.
 
-        The keywords `fingerprint` and `tags` are arguments of the function if that may accept them, as any
-        may whose name alone is known. `workflow_tags` is for that case.
+        The keywords `fingerprint` and `tags` are passed to the function if it may accept them, which is
+        assumed when only its name is known. Use `workflow_tags` to set tags in that case.
         """
         check_gid(gid)
         name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
         parameters, named, hashed = parameters_of(function), dict(kwargs), ""
         if "fingerprint" not in parameters.names and not parameters.var_keyword:
-            # With the name in the hash, no caller gets the result of another function.
+            # Hashing the name too ensures that no caller receives another function's result.
             hashed = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
         tags = [] if "workflow_tags" in parameters.names else _listed(named.pop("workflow_tags", None))
         if "tags" not in parameters.names and not parameters.var_keyword:
@@ -61,7 +61,7 @@ class Call(NamedTuple):
         return cls(gid, name, function, arguments, fingerprint_hash=hashed, tags=_checked_tags(tags))
 
     def fields(self) -> dict[str, Any]:
-        """Return the fields of a request that say what to start."""
+        """Return the request fields that describe the workflow to start."""
         return {
             "function": self.name,
             "arguments": self.arguments,
@@ -84,7 +84,7 @@ def _checked_tags(tags: list[str]) -> tuple[str, ...]:
 
 
 def check_gid(gid: str) -> None:
-    """Raise Rejected for an invalid id. It could spoil a whole batch."""
+    """Raise Rejected for an invalid id, which could otherwise fail a whole batch."""
     if not _GID.fullmatch(str(gid)) or not str(gid).isprintable():
         raise Rejected(
             repr(gid)[:200], "gid must be 1 to 128 printable characters without white space, and not . or .."
@@ -94,7 +94,7 @@ def check_gid(gid: str) -> None:
 def encode_event(value: Any) -> str:
     """Return an event as JSON, or raise NotStorable.
 
-    If it can be read without `returns=`, the fields of a model have their names, and not their aliases.
+    If the value can be read without `returns=`, model fields are stored by name rather than by alias.
     """
     try:
         return to_json(value, "an event", Any)

@@ -1,10 +1,10 @@
-"""The requests about a service's workflows that any process can make: start, await, signal and cancel.
+"""Requests that any process can make to a service's workflows: start, await, signal and cancel.
 
-`WorkflowClient` needs no more than this. A `Worker` extends it, and runs the workflows that it starts itself.
+`WorkflowClient` uses `ServiceClient` as is. `Worker` extends it to run the workflows that it starts.
 
-`Results` waits for workflows that run elsewhere with long polls. A long poll names the workflows that were
-awaited when it was sent. So that a new one need not wait long for the next, workflows are polled with a short
-timeout at first, and with a long one after that.
+`Results` uses long polls to wait for workflows that run elsewhere. A poll covers only the workflows that were
+awaited when it was sent. To keep new workflows from waiting long for the next poll, they are polled with a
+short timeout at first and with a long timeout later.
 """
 
 from __future__ import annotations
@@ -47,28 +47,28 @@ from .requests import Call, check_gid, encode_event, message_fields
 Value = TypeVar("Value")
 
 Status: TypeAlias = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
-"""A workflow counts as running until it has ended, also while it is queued, waits or is being compensated,
-unless it needs attention: it has halted, a step keeps failing, or it would wait forever."""
+"""A workflow's status. "running" includes being queued, waiting and being compensated. "needs attention"
+means that the workflow is halted, has a step that keeps failing, or would wait forever."""
 
 WATCHED_MAX: Final = 1_000
-"""Workflows in one request. With more, they take turns."""
+"""The most workflows per request. Any excess is polled in rotation."""
 RECENT_S: Final = 2.0
 RECENT_POLL_S: Final = 0.05
 POLL_S: Final = 1.0
 PAUSE_S: Final = 0.002
-"""The delay between two polls, which return as soon as a workflow has ended."""
+"""The delay between polls. A poll returns as soon as a workflow ends."""
 
 Outcome: TypeAlias = Ended | Exception | None
-"""How a workflow has ended in this process, or what has halted it. None means: ask the coordinator."""
+"""A workflow's outcome in this process, or the error that halted it. None means "query the coordinator"."""
 
 
 class ServiceClient:
-    """Sends the requests about one service's workflows. Its public methods raise TransactionError."""
+    """Sends requests concerning one service's workflows. Its public methods raise TransactionError."""
 
     def __init__(
         self, service: str, transport: Transport, cluster: Cluster, context: Context, slots: float = inf
     ) -> None:
-        """Create a client, all of whose tasks run with a copy of `context`."""
+        """Create a client whose tasks all run in a copy of `context`."""
         self.connection = Connection(transport, service)
         self._service = service
         self.cluster = cluster
@@ -79,20 +79,20 @@ class ServiceClient:
         self.is_closed = False
 
     async def close(self) -> None:
-        """End all requests. Their callers get RuntimeError."""
+        """Cancel all pending requests, which raise RuntimeError in their callers."""
         self.is_closed = True
         for task in self._tasks:
             task.cancel()
         self._results.close()
         self.connection.close()
 
-    # --- what a worker overrides ----------------------------------------------------------------------------
+    # --- hooks that a worker overrides ----------------------------------------------------------------------
 
     def _runs_here(self, gid: str) -> bool:
         return False
 
     def _accept(self, gid: str, answer: Answer) -> None:
-        """Run a workflow if the answer to its start is a claim."""
+        """Run a workflow if the response to its start is a claim."""
 
     def refresh(self, gid: str) -> None:
         """Fetch the new entries of a workflow if it runs here, without waiting for a hint."""
@@ -111,7 +111,7 @@ class ServiceClient:
         return _result(call.gid, await self.outcome(call), returns)
 
     async def result(self, gid: str, returns: Any) -> Any:
-        """Wait for the end of a workflow, and return its result."""
+        """Wait for a workflow to finish, and return its result."""
         with self._slots.lent(gid):
             if child := self._child(gid):
                 ended = await child.result()
@@ -120,7 +120,7 @@ class ServiceClient:
         return _result(gid, ended, returns)
 
     async def outcome(self, call: Call) -> Ended:
-        """Start a workflow unless it exists, and wait for its end."""
+        """Start a workflow unless it exists, and wait for it to finish."""
         with self._slots.lent(call.gid):
             if child := self._child(call.gid):
                 return await child.run(call)
@@ -136,12 +136,12 @@ class ServiceClient:
                 return ended
             try:
                 answer = await ask()
-            except AccessDenied as error:  # it would say that the workflow was not started
+            except AccessDenied as error:  # AccessDenied would imply that the workflow was not started
                 raise OutcomeUnknown(gid, f"it goes on, but waiting for it was refused: {error}") from None
         return Ended.of(answer)
 
     def _child(self, gid: str) -> ChildCall | None:
-        """Return a recorded call if the caller is a workflow, and otherwise None."""
+        """Return a `ChildCall` if the caller is a workflow, or else None."""
         caller = current_caller()
         if caller is None:
             return None
@@ -153,7 +153,7 @@ class ServiceClient:
         return cluster == self.cluster or not {*urls_of(cluster)}.isdisjoint(urls_of(self.cluster))
 
     async def wait(self, gid: str) -> Ended | None:
-        """Return the outcome of a workflow that ends in this process. None means: ask the coordinator."""
+        """Return the outcome of a workflow that ends in this process, or None to query the coordinator."""
         self._check_open()
         return await self._results.wait(gid)
 
@@ -181,13 +181,13 @@ class ServiceClient:
             raise Rejected(
                 call.gid, f"409: there is another transaction with the id {call.gid}: other arguments"
             )
-        same = call._replace(arguments=answer["arguments"])
-        return await self.ask_to_start(same, parent=parent, started_by=started_by)
+        stored_call = call._replace(arguments=answer["arguments"])
+        return await self.ask_to_start(stored_call, parent=parent, started_by=started_by)
 
     async def _start(
         self, gid: str, command: Answer, first: asyncio.Future[Answer | TransactionError | None]
     ) -> None:
-        """Send a start, and retry for as long as its outcome is unknown: this worker may own the workflow."""
+        """Send a start, and retry while its outcome is unknown, since this worker may own the workflow."""
         loop = asyncio.get_running_loop()
         deadline, retries, may_be_stored = loop.time() + TIMEOUT_S, 0, False
         while True:
@@ -249,16 +249,16 @@ class ServiceClient:
         return answer
 
     async def ask(self, gid: str, command: Mapping[str, str]) -> Answer:
-        """Send a command that need not wait for the others of its workflow."""
+        """Send a command that need not be ordered with the workflow's other commands."""
         check_gid(gid)
         self._check_open()
-        asked = self.connection.command(gid, command, is_read=True)
+        pending = self.connection.command(gid, command, is_read=True)
         try:
-            await asyncio.wait([asked])  # `close` cancels it, and that must not cancel the caller
+            await asyncio.wait([pending])  # `close` cancels it, and that must not cancel the caller
         finally:
-            asked.cancel()
+            pending.cancel()
         self._check_open()
-        answer = asked.result()
+        answer = pending.result()
         if answer["is"] == "error":
             raise (Unavailable if answer["retry"] else rejection(answer["status"]))(
                 gid, f"{answer['status']}: {answer['error']}"
@@ -270,7 +270,7 @@ class ServiceClient:
 
     def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
         """Register a task for `close` to cancel."""
-        if task not in self._tasks:  # an attempt that has timed out may outlive several executions
+        if task not in self._tasks:  # a timed-out attempt may outlive several executions
             self._tasks[task] = None
             task.add_done_callback(self._tasks.pop)
         return task
@@ -292,8 +292,8 @@ def _settle(future: asyncio.Future[Any], result: object) -> None:
 def _result(gid: str, ended: Ended, returns: Any) -> Any:
     """Return the result of a workflow, or raise RolledBack.
 
-    PolicyUnmet is raised only outside workflows. A workflow goes on as the policy allows, and a replay must
-    agree.
+    PolicyUnmet is raised only outside workflows. A workflow continues as far as the policy allows, and its
+    replay must behave the same way.
     """
     if not ended.succeeded:
         error = (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
@@ -306,7 +306,7 @@ def _result(gid: str, ended: Ended, returns: Any) -> Any:
 
 
 class Results:
-    """Waits for the ends of workflows. A worker calls `wake` for those that it runs."""
+    """Waits for workflows to finish. A worker calls `wake` for the workflows that it runs itself."""
 
     def __init__(
         self,
@@ -319,11 +319,11 @@ class Results:
         self._runs_here = runs_here
         self._waiters: dict[str, dict[asyncio.Future[Outcome], None]] = {}
         self._watched: dict[float, dict[str, float]] = {RECENT_POLL_S: {}, POLL_S: {}}
-        """By the timeout of their polls: the workflows that run elsewhere, and since when each is awaited."""
+        """For each poll timeout: the workflows that run elsewhere, and when the wait for each started."""
         self._pollers: dict[float, asyncio.Task[None]] = {}
 
     async def wait(self, gid: str) -> Ended | None:
-        """Return the outcome of a workflow that ends here, or raise what halts it. None means: ask again."""
+        """Return the outcome of a workflow that ends here, or None to query again. Raises if it halts."""
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[Outcome] = loop.create_future()
         if gid not in self._waiters and not self._runs_here(gid):
@@ -348,7 +348,7 @@ class Results:
                 waiter.set_result(outcome)
 
     def fail(self, problem: str) -> None:
-        """Tell all callers that the outcome is unknown. Their workflows are stored, and go on."""
+        """Notify all callers that the outcome is unknown. Their workflows are stored and keep running."""
         for gid in [*self._waiters]:
             self.wake(gid, OutcomeUnknown(gid, problem))
 
@@ -367,7 +367,7 @@ class Results:
             gids = take_turns(watched)
             has_more = len(watched) > len(gids)
             ended = await self._poll(gids, 0 if has_more else poll_s)
-            # Workflows from a queue may all have run here in the end. Then the next poll can wait as well.
+            # Queued workflows may all have ended up running here. In that case, delay the next poll too.
             is_useless = bool(ended) and all(gid not in watched or self._runs_here(gid) for gid in ended)
             self._wake_all(ended)
             for gid in gids if poll_s == RECENT_POLL_S else ():
@@ -376,12 +376,12 @@ class Results:
             await asyncio.sleep(RECENT_POLL_S if has_more or is_useless else PAUSE_S)
 
     async def _poll(self, gids: list[str], wait_s: float) -> Sequence[str]:
-        """Return the workflows to ask about."""
+        """Return the workflows whose status should be queried."""
         try:
             answer = await self._connection.request(
                 "await", {"awaited": gids, "wait_ms": round(wait_s * 1000)}
             )
-        except TransactionError as error:  # callers wait through an outage, but learn of a refusal
+        except TransactionError as error:  # callers wait out an outage, but are notified of a rejection
             await asyncio.sleep(POLL_S)
             return gids if isinstance(error, Rejected) else ()
         ended: list[str] = answer["ended"]
@@ -396,7 +396,7 @@ class Results:
 
 
 def take_turns(items: dict[str, Any]) -> list[str]:
-    """Return as many keys as fit into a request. If there are more, move those to the end."""
+    """Return as many keys as fit in a request. If more remain, rotate the returned keys to the end."""
     first = [*islice(items, WATCHED_MAX)]
     if len(items) > WATCHED_MAX:
         for key in first:

@@ -1,6 +1,6 @@
-"""The checks that a replay does what the first run did, with the same data.
+"""Checks that a replay executes the same steps as the first run, with the same data.
 
-`comparison.py` applies them: `inputs.py` takes a step's data apart, `fingerprints.py` hashes it, and
-`divergence.py` decides what a difference means. `mutations.py` notices a step that changes the workflow's
-objects, and stops every replay at such a step.
+`comparison.py` applies the checks: `inputs.py` decomposes a step's data, `fingerprints.py` hashes it, and
+`divergence.py` decides how to handle a difference. `mutations.py` detects a step that mutates the workflow's
+objects, and stops every replay at that step.
 """

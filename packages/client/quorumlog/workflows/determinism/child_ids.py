@@ -1,17 +1,17 @@
-"""Compares the calls of other workflows that a replay makes with those in the journal.
+"""Compares a replay's calls to other workflows with the calls recorded in the journal.
 
-A call is identified by its key, not by its position, so recorded calls may change places.
+A call is identified by its key, not by its position, so recorded calls may be reordered.
 
-    a call of the replay                                          is
+    a replayed call with                                          is treated as
     ------------------------------------------------------------  --------------------------------------------
-    has a recorded key, and the recorded data                     that call
-    has a recorded key, and other data                            that call, whose values are then tainted as
-                                                                  those of a step are (`divergence.py`)
-    has a new key, at the place of a recorded call of its kind    a difference: it may repeat that call, as
-    that the replay has not made                                  with an id from `uuid4()`
-    has a new key anywhere else                                   a new call
+    a recorded key and the recorded data                          the recorded call
+    a recorded key and different data                             the recorded call, with its values tainted
+                                                                  like a step's (`divergence.py`)
+    a new key, at the position of a recorded call of the same     a difference: it may repeat that call, e.g.
+    kind that the replay has not made                             with an id from `uuid4()`
+    a new key anywhere else                                       a new call
 
-A difference halts the workflow. Calls that were recorded before an operator's `tx accept` make none.
+A difference halts the workflow. Calls recorded before an operator's `tx accept` are exempt.
 """
 
 from __future__ import annotations
@@ -43,28 +43,28 @@ _DONE: Final = {
 
 
 def key_of(call: Entry, detail: str) -> str:
-    """Return what identifies a call. `detail` is the id of a message, or the name of an event."""
+    """Return the key that identifies a call. `detail` is a message id or an event name."""
     return _hash(repr((call.type, call.name, detail)))
 
 
 def describe_start(gid: str, function: str, arguments: str) -> str:
-    """Return the `Entry.data` of a start: a hash of its arguments as they were written, and its function."""
+    """Return the `Entry.data` of a start: a hash of its arguments as written, and its function name."""
     return _hash(arguments.replace(f'"{gid}"', "")) + f" {function}"
 
 
 def data_of_start(function: Callable[..., Any], arguments: str) -> object:
-    """Return what counts of a start's arguments. A deploy may add parameters and fields with defaults."""
+    """Return a start's arguments in comparable form. A deploy may add parameters and fields with defaults."""
     args, kwargs = canonical_arguments(function, arguments)
     return [blank_credentials(function, args), kwargs]
 
 
 def digest_of(name: str, data: str) -> str:
-    """Return what stands for the id of a message that has none. Credentials do not count."""
+    """Return a substitute id for a message that has none. Credentials are ignored."""
     return _hash(json.dumps([name, parse_without_credentials(data)], sort_keys=True))
 
 
 class ChildIds:
-    """The calls that the journal had at the claim, and which of them the replay has made."""
+    """The calls in the journal at the time of the claim, and which of them the replay has made."""
 
     def __init__(self, recorded: Sequence[Entry], gid: str) -> None:
         """Index the recorded calls of the workflow `gid`."""
@@ -72,9 +72,9 @@ class ChildIds:
         self._keys: set[str] = set()
         self._made: set[str] = set()
         self._compared: dict[str, Entry] = {}
-        """By key: the first entry of each call, unless an operator has accepted differences since."""
+        """The first entry of each call by key, unless an operator has since accepted differences."""
         self._at: defaultdict[tuple[str, str, bool], dict[str, Entry]] = defaultdict(dict)
-        """By place and key: the calls that a new one could repeat."""
+        """The calls that a new call could repeat, by position and key."""
         for entry in recorded:
             if (entry.kind, entry.type) == ("retry", ACCEPT):
                 self._compared.clear()
@@ -86,7 +86,7 @@ class ChildIds:
                     self._compared[key] = entry
 
     def check(self, call: Entry, key: str) -> Entry | None:
-        """Return the recorded call to compare it with, if any. Raises Halted if it may repeat another."""
+        """Return the recorded call to compare with, if any. Raises Halted if `call` may repeat another."""
         self._made.add(key)
         if key in self._keys:
             return self._compared.pop(key, None)
@@ -110,7 +110,7 @@ class ChildIds:
 
 
 def _recorded_key(entry: Entry) -> str | None:
-    """Return the key of the call that an entry records; None if it records none that has an effect."""
+    """Return the key of the call that an entry records, or None unless it records a call with an effect."""
     if entry.kind not in ("call", "child", "request") or entry.type not in _DONE or entry.undo:
         return None
     if entry.type != "send":

@@ -1,4 +1,4 @@
-"""Applies the checks of this folder to what one execution asks for: steps, calls and results."""
+"""Applies this package's checks to the steps, calls and results of one execution."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Comparison:
     """Compares one execution with its journal. The checks raise Halted."""
 
     def __init__(self, gid: str, arguments: str, recorded: Sequence[Entry], replay: Replay) -> None:
-        """Prepare the checks. `arguments` are those of the workflow, as JSON."""
+        """Prepare the checks. `arguments` are the workflow's arguments as JSON."""
         self.journal_values = JournalValues(gid, arguments)
         self.divergence = Divergence(recorded) if recorded else None
         self._child_ids = ChildIds(recorded, gid) if recorded else None
@@ -40,7 +40,7 @@ class Comparison:
         self._replay = replay
 
     def check_step(self, step: Operation, inputs: Inputs, *, is_rewinding: bool) -> None:
-        """Put the fingerprint of a step into its entry, and compare it with the others."""
+        """Add a step's fingerprint to its entry, and compare the step with the other steps."""
         replay, entry, digest = self._replay, step.entry, inputs.digest
         if digest.arguments:
             entry = entry._replace(arguments=digest.text(), fields=digest.fields)
@@ -61,7 +61,7 @@ class Comparison:
             self._ambiguous_steps.add(entry, inputs, is_new=not (step.is_recorded or is_ending))
 
     def check_call(self, call: Entry, key: str, inputs: Inputs | None) -> None:
-        """Compare a call of another workflow with the recorded ones, and its data as that of a step."""
+        """Compare a call to another workflow with the recorded calls, and check its data like a step's."""
         if self._child_ids is None:
             return
         recorded = self._child_ids.check(call, key)
@@ -72,12 +72,12 @@ class Comparison:
                 self.divergence.check_call(recorded, inputs)
 
     def check_output(self, data: str, target: str) -> None:
-        """Check that JSON which leaves the workflow has no value that only this replay has."""
+        """Check that JSON leaving the workflow contains no value that is unique to this replay."""
         if self.divergence and not self._replay.has_rollback:
             self.divergence.check_output(data, target)
 
     def check_compensation(self, step: Entry) -> None:
-        """Check that an undo gets the data of its step."""
+        """Check that an undo receives the same data as its step."""
         if self.divergence:
             self.divergence.check_compensation(step)
 
@@ -89,14 +89,14 @@ class Comparison:
 
 
 class AmbiguousSteps:
-    """Finds two different steps that a replay could not tell apart, by the inputs that are hidden."""
+    """Detects steps that differ only in hidden inputs, which a replay could not distinguish."""
 
     def __init__(self) -> None:
         self._hidden: dict[Hashable, Mapping[str, list[Any]]] = {}
-        """The hidden inputs, by what the journal records of a step."""
+        """The hidden inputs, keyed by the step's recorded identity."""
 
     def add(self, step: Entry, inputs: Inputs, *, is_new: bool) -> None:
-        """Note a step. Raises Halted if it is new, and differs from another only in hidden inputs."""
+        """Register a step. Raises Halted if it is new and differs from another only in hidden inputs."""
         if hidden := inputs.parts.hidden:
             key = step_name(step), step.origin, inputs.fingerprint.data, inputs.fingerprint.locations
             first = self._hidden.setdefault(key, hidden)

@@ -1,16 +1,16 @@
-"""Gives each step of a replay the recorded step that had the same data (`fingerprints.py`), or halts.
+"""Matches each replayed step to the recorded step with the same data (`fingerprints.py`), or halts.
 
-    the recorded step with this data is     what follows
+    the recorded step with this data is     the replayed step receives
     --------------------------------------  ----------------------------------------------------------------
-    the one at this position                its outcome
-    another one, and both are done          that one's outcome: they have changed places, as in a set
-    none                                    it *borrows* the outcome at this position
+    at this position                        that step's outcome
+    at another position, and both are done  that step's outcome: they were reordered, as in a set
+    missing                                 the outcome at this position, which it *borrows* from a *lender*
 
-The workflow halts if a value that differs reaches a step that will run, a child or the result (`taints.py`).
-It also halts if a borrower is to be compensated, or if another step has what the lender had: then the two
-have changed places, so one would be skipped and the other repeated.
+The workflow halts if a changed value reaches a step that will run, a child or the result (`taints.py`). It
+also halts if a borrower must be compensated, or if another step has the lender's data. In the second case the
+steps were reordered, so one would be skipped and the other repeated.
 
-Of two steps with the same data, each prefers the one with its locations. A changed location taints nothing.
+Among steps with the same data, a match on locations is preferred. A changed location taints nothing.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ STEP_TYPES: Final = ("step", "transaction", "post")
 
 
 class Divergence:
-    """Compares the steps that the function asks for with those that the journal had at the claim."""
+    """Compares the steps that the function requests with those in the journal at the time of the claim."""
 
     def __init__(self, journal: Sequence[Entry]) -> None:
         accepts = [index for index, each in enumerate(journal) if (each.kind, each.type) == ("retry", ACCEPT)]
@@ -74,7 +74,7 @@ class Divergence:
         """The lenders whose compensations must not run, each with the inputs of its borrower, if any."""
         self._unasked = {*self._recorded.records}
         self._early: list[tuple[Operation, Inputs]] = []
-        """The new steps that the function has asked for before the last recorded one. They have not begun."""
+        """New steps that the function requested before the last recorded step. They have not started."""
 
     def discard(self) -> None:
         """Drop the inputs, which may refer to the execution."""
@@ -82,15 +82,15 @@ class Divergence:
         self._recorded.old.discard()
 
     def has_changed(self, step_id: str) -> bool:
-        """Return whether a step has got other data than the journal has, so that a later halt may follow."""
+        """Return whether a step's data differs from the journal, which may cause a halt later."""
         return step_id in self._changed and step_id not in self._accepted
 
     # --- steps ----------------------------------------------------------------------------------------------
 
     def task_matcher(self, name: str, inputs: Inputs) -> Callable[[Entry], bool]:
-        """Return a test whether a recorded step is the first one of the task that now asks for this step."""
+        """Return a predicate that matches the recorded first step of the task now requesting this step."""
 
-        def is_own(recorded: Entry) -> bool:
+        def matches(recorded: Entry) -> bool:
             if step_name(recorded) != name:
                 return False
             if not has_inputs(recorded):
@@ -99,86 +99,88 @@ class Divergence:
                 recorded, inputs
             )
 
-        return is_own
+        return matches
 
     def check(self, step: Operation, inputs: Inputs, replay: Replay, *, is_ending: bool) -> None:
-        """Set the `twin` of a step that has changed places. Raises Halted.
+        """Set the `twin` of a step that was reordered. Raises Halted.
 
-        If the workflow `is_ending`, no further step runs, so only compensations matter.
+        If `is_ending`, no further steps run, so only compensations matter.
         """
-        own, outcome = self._recorded.records.get(step.id), self._recorded.outcomes.get(step.id)
+        entry, outcome = self._recorded.records.get(step.id), self._recorded.outcomes.get(step.id)
         self._unasked.discard(step.id)
         try:
             if outcome is None:
                 self._check_unmatched(step, inputs, will_run=not is_ending)
                 self._early += [(step, inputs)] if self._unasked else []
             elif (
-                own is not None and not self._take_equal(step, own, inputs) and step.id not in self._accepted
+                entry is not None
+                and not self._take_equal(step, entry, inputs)
+                and step.id not in self._accepted
             ):
                 if step.id in replay.displaced:
-                    raise self._moved(own)
+                    raise self._moved(entry)
                 self._check_unmatched(step, inputs, will_run=outcome.kind == "begun" and not is_ending)
-                self._borrow(step, own, inputs, replay.patches)
-                for early, its_inputs in self._early:
-                    self._check_unmatched(early, its_inputs, will_run=not is_ending)
+                self._borrow(step, entry, inputs, replay.patches)
+                for early, early_inputs in self._early:
+                    self._check_unmatched(early, early_inputs, will_run=not is_ending)
         except Halted:
             if not (is_ending or (outcome is not None and step.id in self._accepted)):
                 raise
             self._changed[step.id] = None
 
-    def _take_equal(self, step: Operation, own: Entry, inputs: Inputs) -> bool:
-        """Give a step a recorded one with the same data and locations, if there is one."""
+    def _take_equal(self, step: Operation, entry: Entry, inputs: Inputs) -> bool:
+        """Match a step to a recorded step with the same data and locations, if there is one."""
         recorded = self._recorded
-        if recorded.is_free(own) and recorded.had_data(own, inputs):
-            if recorded.had_locations(own, inputs):
-                self._take(step, own)
+        if recorded.is_free(entry) and recorded.had_data(entry, inputs):
+            if recorded.had_locations(entry, inputs):
+                self._take(step, entry)
                 self._taints.confirm(inputs)
                 return True
-            if fingerprint_of(own) and not recorded.needs_locations(own):
+            if fingerprint_of(entry) and not recorded.needs_locations(entry):
                 return False
-        for other in recorded.free_with_data(step_name(own), inputs):
+        for other in recorded.free_with_data(step_name(entry), inputs):
             if recorded.had_locations(other, inputs):
                 self._take(step, other)
                 return True
         return False
 
-    def _take(self, step: Operation, found: Entry, *, is_borrowed: bool = False) -> None:
+    def _take(self, step: Operation, match: Entry, *, is_borrowed: bool = False) -> None:
         outcomes = self._recorded.outcomes
-        if found.id != step.id:
-            if not outcomes[step.id].kind == outcomes[found.id].kind == "done":
-                raise self._moved(found)
-            step.twin = outcomes[found.id]
-        self._recorded.take(found, is_borrowed=is_borrowed)
+        if match.id != step.id:
+            if not outcomes[step.id].kind == outcomes[match.id].kind == "done":
+                raise self._moved(match)
+            step.twin = outcomes[match.id]
+        self._recorded.take(match, is_borrowed=is_borrowed)
 
-    def _borrow(self, step: Operation, own: Entry, inputs: Inputs, patches: Collection[str]) -> None:
-        """Give a step the outcome of a recorded one that had other locations, or else other data."""
+    def _borrow(self, step: Operation, entry: Entry, inputs: Inputs, patches: Collection[str]) -> None:
+        """Give a step the outcome of a recorded step with different locations or, failing that, data."""
         recorded, old = self._recorded, self._recorded.old
-        if fingerprint_of(own) and recorded.is_free(own) and recorded.had_data(own, inputs):
-            lender: Entry | None = own
+        if fingerprint_of(entry) and recorded.is_free(entry) and recorded.had_data(entry, inputs):
+            lender: Entry | None = entry
         else:
-            equal = recorded.free_with_data(step_name(own), inputs)
+            equal = recorded.free_with_data(step_name(entry), inputs)
             lender = max(
-                equal, key=lambda each: (old.closeness(each, inputs.digest), each is own), default=None
+                equal, key=lambda each: (old.closeness(each, inputs.digest), each is entry), default=None
             )
         if lender is not None:
             if not old.may_be(lender, inputs.digest):
-                raise self._moved(own)
+                raise self._moved(entry)
             if recorded.needs_locations(lender):
                 self._changed[lender.id] = None
-        elif not recorded.is_free(own):
-            raise self._moved(own)
+        elif not recorded.is_free(entry):
+            raise self._moved(entry)
         else:
-            _check_patches(own, inputs, patches)
-            self._changed[own.id] = inputs
-            if fingerprint := fingerprint_of(own):
-                outcome = recorded.outcomes[own.id]
-                is_retried = own.type == "step" and (
+            _check_patches(entry, inputs, patches)
+            self._changed[entry.id] = inputs
+            if fingerprint := fingerprint_of(entry):
+                outcome = recorded.outcomes[entry.id]
+                is_retried = entry.type == "step" and (
                     outcome.kind == "begun" or recorded.had_data(outcome, inputs)
                 )
                 self._note_difference(
-                    own, fingerprint, inputs.like(fingerprint.fields), is_retried=is_retried
+                    entry, fingerprint, inputs.like(fingerprint.fields), is_retried=is_retried
                 )
-        self._take(step, lender or own, is_borrowed=True)
+        self._take(step, lender or entry, is_borrowed=True)
 
     def _check_unmatched(self, step: Operation, inputs: Inputs, *, will_run: bool) -> None:
         """Raise Halted if a step has the data of a lender, or will run with a tainted value."""
@@ -189,7 +191,7 @@ class Divergence:
             self._check_tainted([*_path_of(step.entry), *inputs.all_values], describe_step(step.entry))
 
     def check_compensation(self, step: Entry) -> None:
-        """Raise Halted if a compensation would not get what its step got, apart from shared state."""
+        """Raise Halted if a compensation's inputs would differ from its step's, apart from shared state."""
         if not self.has_changed(step.id):
             return
         if (inputs := self._changed[step.id]) is not None:
@@ -204,10 +206,10 @@ class Divergence:
                 return
         raise Halted(_OTHER_UNDO.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
 
-    # --- calls of other workflows, and the result -----------------------------------------------------------
+    # --- calls to other workflows, and the result -----------------------------------------------------------
 
     def check_call(self, recorded: Entry, inputs: Inputs) -> None:
-        """Compare a call with the recorded one that has its id. Raises Halted."""
+        """Compare a call with the recorded call that has the same id. Raises Halted."""
         fingerprint = fingerprint_of(recorded)
         if fingerprint and fingerprint.data != inputs.fingerprint.data:
             if recorded.id not in self._ended:
@@ -216,12 +218,12 @@ class Divergence:
             self._note_difference(recorded, fingerprint, inputs)
 
     def check_new_call(self, call: Entry, inputs: Inputs) -> None:
-        """Raise Halted if a call has what a recorded one has lost, or a tainted value."""
+        """Raise Halted if a call contains a tainted value or a value that a recorded call lost."""
         self._check_lost(call, inputs)
         self._check_tainted([plain_value(call.name), *inputs.all_values], f"the workflow {call.name}")
 
     def check_output(self, data: str, target: str) -> None:
-        """Raise Halted if JSON that leaves the workflow has a tainted value. `target` says where it goes."""
+        """Raise Halted if outgoing JSON contains a tainted value. `target` names its destination."""
         if self._taints:
             self._check_tainted([*map(plain_value, texts_in(data))], target)
 
@@ -230,7 +232,7 @@ class Divergence:
     def _note_difference(
         self, step: Entry, recorded: Fingerprint, inputs: Inputs, *, is_retried: bool = False
     ) -> None:
-        """Taint the values in which a step differs, unless its last attempt gets them (`is_retried`)."""
+        """Taint a step's changed values, unless its last attempt receives them (`is_retried`)."""
         difference = Difference.between(recorded, inputs)
         if difference.is_within_journal(inputs):
             raise self._moved(step)
@@ -249,7 +251,7 @@ class Divergence:
             raise Halted(_REACHES.format(id=step.id, name=name, had=had, input=argument, target=target))
 
     def _moved(self, step: Entry) -> Halted:
-        """Return the error for a recorded step that has changed places, and bar its compensation."""
+        """Return the error for a reordered recorded step, and block its compensation."""
         self._changed[step.id] = None
         return Halted(_MOVED.format(name=redact(step.name), id=step.id))
 
@@ -258,9 +260,9 @@ def _path_of(step: Entry) -> list[Value]:
     return [plain_value(step_name(step))] if step.type == "post" else []
 
 
-def _check_patches(recorded: Entry, inputs: Inputs, known: Collection[str]) -> None:
-    """Raise Halted if the code predates a recorded patch. Code that has dropped one has the same data."""
-    missing = [name for name in recorded.patches.split() if name not in known and name[0] != ELSEWHERE]
+def _check_patches(recorded: Entry, inputs: Inputs, patches: Collection[str]) -> None:
+    """Raise Halted if the code predates a recorded patch. Code that dropped a patch passes the same data."""
+    missing = [name for name in recorded.patches.split() if name not in patches and name[0] != ELSEWHERE]
     if missing and recorded.arguments and not inputs.digest.matches(recorded.arguments, recorded.fields):
         raise Halted(_LACKS_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0]))
 
@@ -268,19 +270,19 @@ def _check_patches(recorded: Entry, inputs: Inputs, known: Collection[str]) -> N
 class _Key(NamedTuple):
     name: str
     shape: Hashable
-    """Which inputs and fields the step had. Those that a deploy has added since do not count."""
+    """The inputs and fields that the step had. Any added by a later deploy are ignored."""
     data: str
 
 
 class RecordedSteps:
-    """Finds the recorded steps that had given inputs. Each is *free* until a step of the replay takes it."""
+    """Looks up recorded steps by their inputs. Each is *free* until a replayed step takes it."""
 
     def __init__(self, journal: Sequence[Entry]) -> None:
         self.old = OldSteps(journal)
         self.outcomes = {entry.id: entry for entry in journal if _is_binding(entry)}
-        """The outcome of each step, or else its beginning."""
+        """Each step's outcome, or its `begun` entry if it has none."""
         self.records: dict[str, Entry] = {}
-        """The entry that says what data each had at its first attempt."""
+        """For each step, the entry that records the data of its first attempt."""
         for entry in filter(has_inputs, journal):
             if _is_binding(entry) or (entry.kind == "begun" and entry.data and entry.id in self.outcomes):
                 self.records.setdefault(entry.id, entry)
@@ -298,14 +300,14 @@ class RecordedSteps:
         return recorded.id in self._free[self._key(recorded)]
 
     def take(self, recorded: Entry, *, is_borrowed: bool = False) -> None:
-        """Assign a recorded step to one of the replay. It `is_borrowed` if their data or locations differ."""
+        """Assign a recorded step to a replayed step. `is_borrowed` means their data or locations differ."""
         key = self._key(recorded)
         del self._free[key][recorded.id]
         if is_borrowed:
             self._borrowed[key].append(recorded)
 
     def free_with_data(self, name: str, inputs: Inputs) -> Iterator[Entry]:
-        """Yield the free steps of a name that had this data."""
+        """Yield the free steps with this name and data."""
         for key in self._keys(name, inputs, self._shapes[name]):
             yield from self._free.get(key, {}).values()
 
@@ -328,7 +330,7 @@ class RecordedSteps:
         return any(each.fingerprint.locations == fingerprint.locations for each in forms)
 
     def needs_locations(self, recorded: Entry) -> bool:
-        """Return whether only its locations tell a step from another recorded one."""
+        """Return whether a step differs from another recorded step only in its locations."""
         return len(self._locations[self._key(recorded)]) > 1
 
     def _key(self, recorded: Entry) -> _Key:
@@ -348,7 +350,7 @@ class RecordedSteps:
 
 
 def has_inputs(entry: Entry) -> bool:
-    """Return whether an entry says anything about the inputs of its step."""
+    """Return whether an entry records anything about its step's inputs."""
     return bool(entry.sibling or entry.arguments or (entry.kind == "begun" and entry.data))
 
 

@@ -1,9 +1,9 @@
-"""What a journal stores of a step's inputs (`inputs.py`): hashes, salted with the workflow's id.
+"""The hashes of a step's inputs (`inputs.py`) that a journal stores, salted with the workflow id.
 
-One hash of all the data decides whether a replay gives the step the same. If it does not, further hashes say
-which values differ. A hash of its own would let a reader of the journal guess a short secret that is not
-named like one. So a value gets one only if it is a time, a float, a small number, or public anyway. All
-others share a hash, and if that differs, any of them may be the cause.
+One hash over all the data determines whether a replay passes the step the same inputs. If not, further hashes
+identify the values that differ. Hashing each value separately would let a reader of the journal guess a short
+secret that is not named like one, so only times, floats, small numbers and already public values are hashed
+separately. All other values share one hash, and if it differs, any of them may be the cause.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ class Fingerprint(NamedTuple):
     data: str
     locations: str
     scalars: str
-    """The hash of the inputs that are single values, if there are others too."""
+    """The hash of the scalar inputs, if there are also other inputs."""
     private: str
-    """The hash of the values that have none of their own."""
+    """The shared hash of the values that are not hashed separately."""
     order: str
     """The hash of all values in their order, if there are several."""
     values: str
-    """The hashes of the other values, joined."""
+    """The concatenated hashes of the remaining values."""
     fields: str
-    """The tags of the inputs and of their fields, joined."""
+    """The concatenated tags of the inputs and their fields."""
 
     def encode(self, mark: str = FINGERPRINT_START) -> str:
         return ",".join((mark, *self))
@@ -55,7 +55,7 @@ class Fingerprint(NamedTuple):
 
 
 class JournalValues:
-    """The strings and numbers that a workflow's function has got from its journal so far."""
+    """The strings and numbers that a workflow's function has received from its journal so far."""
 
     def __init__(self, gid: str, arguments: str) -> None:
         self._all = [json.dumps(gid), arguments]
@@ -78,12 +78,12 @@ class JournalValues:
 
 
 class Inputs:
-    """The inputs of a step. Compare them at once, since the function may change them afterwards."""
+    """The inputs of a step. Compare them immediately, since the function may mutate them later."""
 
     def __init__(
         self, journal: JournalValues, workflow: Any, digest: Digest, arguments: Sequence[Input]
     ) -> None:
-        """Collect the inputs of the step `digest.function`, in the function `workflow`."""
+        """Collect the inputs of the step `digest.function` of the function `workflow`."""
         self.journal, self.digest, self._workflow = journal, digest, workflow
         self._names: dict[int, str] | None = None
         self._restricted: dict[str, Inputs] = {}
@@ -94,15 +94,15 @@ class Inputs:
         self.parts = Description(self.arguments, journal, self._global_name)
 
     def like(self, fields: str) -> Inputs:
-        """Return these inputs without what a deploy has added since a step had these `fields`."""
-        known = _split(fields, _TAG_CHARACTERS)
-        if self.parts.fields <= known:
+        """Return these inputs without any that a deploy added after a step recorded `fields`."""
+        known_tags = _split(fields, _TAG_CHARACTERS)
+        if self.parts.fields <= known_tags:
             return self
         if fields not in self._restricted:
             other = self._restricted[fields] = copy(self)
             other._restricted, other.parts = (
                 {},
-                Description(self.arguments, self.journal, self._global_name, known),
+                Description(self.arguments, self.journal, self._global_name, known_tags),
             )
             vars(other).pop("fingerprint", None)
         return self._restricted[fields]
@@ -118,7 +118,7 @@ class Inputs:
         return self.parts.data.get(argument.key, "?")[-1] not in "]}>)"
 
     def are_shared(self, inputs: Sequence[Input]) -> bool:
-        """Return whether all these are shared state. This is too slow to do for every step."""
+        """Return whether all of `inputs` are shared state. This is too slow to run for every step."""
         if any((self.is_scalar(each) or each.is_constant) and each.holder is None for each in inputs):
             return False
         ids = {
@@ -155,7 +155,7 @@ class Inputs:
         return value.text not in literals_in(self._workflow) and value.text not in self.journal
 
     def has_in_journal(self, hashes: Container[str]) -> bool:
-        """Return whether one of the hashes is that of a value in the journal."""
+        """Return whether any of `hashes` matches a value in the journal."""
         return any(self.hash([("", text)]) in hashes for text in self.journal.texts())
 
     def hash_of(self, value: Value) -> str:

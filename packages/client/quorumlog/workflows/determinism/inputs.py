@@ -1,14 +1,14 @@
-"""Takes apart the inputs of a step: its arguments, and whatever its function is bound to.
+"""Decomposes the inputs of a step: its arguments and any values bound to its function.
 
-    data        scalars, containers, dataclasses and models. Nothing is left out for its look or its size
-    locations   the hosts of URLs, and the names of global objects. They tell steps apart, but may change
-    hidden      credentials, clients and other objects. Nothing is stored of them
+    data        scalars, containers, dataclasses and models. Nothing is omitted because of its form or size
+    locations   URL hosts and the names of global objects. They distinguish steps but may change
+    hidden      credentials, clients and other objects. They are never stored
 
-A credential that the journal has anyway is data. Journals have hashes of the resulting text
+A credential that already appears in the journal counts as data. Journals store hashes of the resulting text
 (`fingerprints.py`), so these rules must not change.
 
-No property is evaluated, since one may query a database. Each container is copied in one operation, since
-another thread may be changing it.
+Properties are not read, since they may query a database. Each container is copied in one operation, since
+another thread may be mutating it.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from ..introspection.functions import closure_of, positional_defaults, unwrap
 from ..introspection.shared_state import package_of
 
 VALUES_MAX: Final = 64
-"""How many values of a step are described one by one. Further containers count as one value each."""
+"""The most values per step that are described individually. Further containers count as one value each."""
 DEPTH_MAX: Final = 50
-"""An object that is nested more deeply is hidden."""
+"""Objects nested more deeply than this are hidden."""
 REVISITS_MAX: Final = 20_000
-"""How often objects are described again because several others refer to them. A graph could take forever."""
+"""The limit on describing shared objects again. Without it, traversing a graph could take forever."""
 
 _BARE: Final = frozenset((int, float, bool, type(None)))
 _SCALARS: Final = (
@@ -74,7 +74,7 @@ _CONTAINERS: Final = (
 _VALUE_PACKAGES: Final = frozenset(
     ("datetime", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl", "zoneinfo")
 )
-"""The packages whose objects are values, for which `str` has no side effect."""
+"""Packages whose objects are plain values, for which `str` has no side effects."""
 _URL: Final = re.compile(r"([\w+.-]+://)(?:([^/?\s]*)@)?([^/?\s]*)([^?\s]*)\??(\S*)")
 _TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d(?:[T ]\d\d:[\d:.]*\d)?|\d\d:\d\d:\d\d(?:\.\d+)?|\b[12]\d{9}(?:\.\d+|\d{3})*\b)"
@@ -91,17 +91,17 @@ class Input(NamedTuple):
     """An argument of a step, or a variable of its function."""
 
     key: str
-    """Identifies it across deploys: the position of an argument, or else its name."""
+    """A key that is stable across deploys: the argument's position, or else its name."""
     name: str
     value: Any
     holder: object = None
-    """The cell of a closure that has the value, if any."""
+    """The closure cell that holds the value, if any."""
     is_location: bool = False
-    """Whether all of it only says where the step runs, as a database does."""
+    """Whether the whole input only determines where the step runs, as a database does."""
 
     @property
     def is_constant(self) -> bool:
-        """Whether it is a container that cannot change."""
+        """Whether the value is an immutable container."""
         cls: type = type(self.value)
         return _kind_of(cls) == "constant"
 
@@ -114,12 +114,12 @@ class Value(NamedTuple):
     """`list` for a large container."""
     input: Input
     source: object = None
-    """The object that it is, or is a part of."""
+    """The object from which the value was taken."""
     is_time: bool = False
 
 
 def plain_value(text: str) -> Value:
-    """Return a text that is in no input as a value."""
+    """Wrap a string that is not part of any input as a `Value`."""
     return Value(text, str, Input("", "", text))
 
 
@@ -133,10 +133,10 @@ class Description:
         global_name: Callable[[object], str | None],
         known_fields: Container[str] | None = None,
     ) -> None:
-        """Describe `inputs`. `journal` has the values that the journal has.
+        """Describe `inputs`. `journal` contains the values recorded in the journal.
 
-        With `known_fields`, an input whose tag is not among them is left out, and so is such a field if it
-        has its default: a deploy has added those.
+        With `known_fields`, inputs and fields whose tags are not listed are omitted as additions by a deploy.
+        A field is omitted only if it has its default value.
         """
         self.data: dict[str, str] = {}
         """The text of each input, by its key."""
@@ -145,7 +145,7 @@ class Description:
         """The hidden values, by the name of their input."""
         self.values: list[Value] = []
         self.keys: list[Value] = []
-        """The keys of dicts that are identifiers. They are in `data`, but not among the values."""
+        """Dict keys that are identifiers. They appear in `data` but not in `values`."""
         self.fields: set[str] = set()
         """The tags of the inputs, and of the fields in them."""
         self._journal, self._global_name, self._known_fields = journal, global_name, known_fields
@@ -157,7 +157,7 @@ class Description:
 
     def _add(self, argument: Input) -> None:
         if argument.holder is not None and self._global_name(argument.holder):
-            return  # the variable belongs to the program, like a global one
+            return  # the variable is program state, like a global
         if self._known_fields is not None and tag(argument.key) not in self._known_fields:
             return
         self.fields.add(tag(argument.key))
@@ -205,7 +205,7 @@ class Description:
         if "://" in text and (url := _URL.fullmatch(text)):
             text = self._url(*url.groups())
         if value is not None and kind is not bool:
-            parts = _TIME.split(text)  # a time that differs must not hide whether the rest does
+            parts = _TIME.split(text)  # a changed time must not mask changes in the remaining text
             self.values += [Value(each, kind, self._input, value, is_time=True) for each in parts[1::2]]
             if rest := " ".join(filter(None, parts[::2])):
                 self.values.append(Value(rest, kind, self._input, value))
@@ -267,11 +267,11 @@ class Description:
         return f"{label}={self._describe(value, path, is_secret)}"
 
     def _names(self, records: Sequence[Any], path: str) -> list[str]:
-        """Return the fields that count, of records of one class."""
+        """Return the significant fields of `records`, which all have the same class."""
         cls: type = type(records[0])
         names, declared = [], field_names(cls)
-        of_attrs = [each.name for each in getattr(cls, "__attrs_attrs__", ())]
-        for name in sorted(declared or of_attrs or [*getattr(records[0], "__dict__", ())]):
+        attrs_names = [each.name for each in getattr(cls, "__attrs_attrs__", ())]
+        for name in sorted(declared or attrs_names or [*getattr(records[0], "__dict__", ())]):
             field = tag(f"{path}.{name}")
             is_added = self._known_fields is not None and field not in self._known_fields
             if not (is_added and declared and all(has_default(each, name) for each in records)):
@@ -302,7 +302,7 @@ class Description:
         return text
 
     def _column(self, items: Sequence[Any], path: str, is_secret: bool) -> str:
-        """Describe a list. Whatever is uniform is read in C, which is far faster."""
+        """Describe a list. Uniform data is processed in C, which is much faster."""
         kinds = {*map(type, items)}
         if len(kinds) == 2 and type(None) in kinds:
             present = [*map(is_not, items, repeat(None))]
@@ -368,7 +368,7 @@ class Description:
 def named_arguments(
     function: Any, arguments: Sequence[Any], skipped: int = 0, prefix: str = ""
 ) -> list[Input]:
-    """Return the arguments of a call. `skipped` parameters come before them, such as a cursor."""
+    """Return the arguments of a call. They follow `skipped` parameters, such as a cursor."""
     if not arguments:
         return []
     parameters = parameters_of(function)
@@ -376,12 +376,12 @@ def named_arguments(
     named = [
         Input(f"{prefix}{index}", *each) for index, each in enumerate(zip(names, arguments, strict=False))
     ]
-    rest = [*arguments[len(names) :]]
-    return [*named, Input(f"{prefix}*", parameters.var_positional, rest)] if rest else named
+    extra = [*arguments[len(names) :]]
+    return [*named, Input(f"{prefix}*", parameters.var_positional, extra)] if extra else named
 
 
 def bound_inputs(function: Any) -> Iterator[Input]:
-    """Yield what a callable is bound to."""
+    """Yield the values bound to a callable."""
     kind = type(function)
     if kind is partial:
         yield from bound_inputs(function.func)
@@ -393,7 +393,7 @@ def bound_inputs(function: Any) -> Iterator[Input]:
     elif hasattr(function, "__wrapped__"):
         yield from bound_inputs(unwrap(function))
     elif "<locals>" in function.__qualname__:
-        is_lambda = function.__name__ == "<lambda>"  # it assigns to no variable, so they are its arguments
+        is_lambda = function.__name__ == "<lambda>"  # lambdas cannot assign, so their cells act as arguments
         for name, value, cell in closure_of(function):
             yield Input(name, name, value, None if is_lambda else cell)
         for name, value in (*positional_defaults(function), *(function.__kwdefaults__ or {}).items()):
@@ -402,7 +402,7 @@ def bound_inputs(function: Any) -> Iterator[Input]:
 
 @lru_cache(4_096)
 def tag(name: str) -> str:
-    """Return four characters that stand for an input or a field in a journal."""
+    """Return the four-character tag that represents an input or a field in a journal."""
     return b64encode(blake2s(name.encode(errors="replace"), digest_size=3).digest()).decode()
 
 
@@ -450,8 +450,8 @@ def _to_text(kind: type) -> Callable[[Any], str]:
 
 
 def _field_of(record: Any, name: str) -> Any:
-    own = getattr(record, "__dict__", None)
-    return own.get(name) if own else getattr(record, name, None)
+    attributes = getattr(record, "__dict__", None)
+    return attributes.get(name) if attributes else getattr(record, name, None)
 
 
 def _has_credential(names: Sequence[Any]) -> bool:

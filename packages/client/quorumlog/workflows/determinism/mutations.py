@@ -1,11 +1,11 @@
-"""Detects a step that changes the workflow's objects, and keeps the function from going on with its result.
+"""Detects a step that mutates the workflow's objects, and stops the function from using its result.
 
-A change is the step's if no task of the function has run since the objects were last seen unchanged. So they
-are also compared just before a concurrent branch gets a result, and again once the function waits.
+A change is attributed to the step if no task of the function ran since the objects were last seen unchanged.
+They are therefore also compared just before a concurrent branch resumes, and again once the function waits.
 
-The result of such a step is *unusable*, like a lost one. A replay skips the step, and so lacks the change.
-Therefore the journal has its result behind `MARK`. That is no JSON, so a worker of an earlier release halts
-there too. For a result that cannot be stored, it has an `attempt` with the error `LOST`.
+Such a step's result is *unusable*, like a lost result, because a replay skips the step and so misses the
+change. The journal stores it prefixed with `MARK`. That is invalid JSON, so workers of earlier releases halt
+there too. A result that cannot be stored is recorded as an `attempt` with the error `LOST`.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from ..signals import Held
 
 PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
-"""A watch pauses when the function runs, and longer each time. So many branches cause few comparisons."""
+"""A watch pauses when the function runs, for longer each time, so that many branches need few comparisons."""
 
 Waits: TypeAlias = dict[asyncio.Future[Any], object]
-"""What each task of a function waits for. A task that has run since waits for something else."""
+"""The future that each of a function's tasks is awaiting. If it has changed, the task has run."""
 
 MARK: Final = "withheld: "
 LOST: Final = "lost"
@@ -58,20 +58,20 @@ class TaskActivity:
     """The tasks of one workflow's function, and the watches that they interrupt."""
 
     def __init__(self, tasks: Collection[asyncio.Task[Any]]) -> None:
-        """Track the engine's `tasks`. Those of the user become known when they ask for a step."""
+        """Track the engine's `tasks`. User tasks are registered when they request a step."""
         self.computing = 0
         """The number of threads whose workflow functions are between two steps."""
         self.watches: dict[MutationWatch, None] = {}
         self._tasks = tasks
         self._user_tasks: WeakSet[asyncio.Task[Any]] | None = None
         self._waits: list[Waits | None] = []
-        """The answer of `waits` in this iteration of the event loop, in which many steps may begin."""
+        """The cached result of `waits` for this event loop iteration, in which many steps may start."""
 
     @property
     def has_one_task(self) -> bool:
         """Whether the calling task is the function's only one, so that nothing runs while it waits."""
-        is_own = len(self._tasks) == 1 and asyncio.current_task() in self._tasks
-        return is_own and all(task.done() for task in self._user_tasks or ())
+        is_sole_engine_task = len(self._tasks) == 1 and asyncio.current_task() in self._tasks
+        return is_sole_engine_task and all(task.done() for task in self._user_tasks or ())
 
     def note_task(self) -> None:
         if (task := asyncio.current_task()) and task not in self._tasks:
@@ -79,32 +79,32 @@ class TaskActivity:
             self._user_tasks.add(task)
 
     def pause_watches(self, result: object = None) -> None:
-        """Note that the function is about to run: to go on with the future `result`, or to be cancelled."""
+        """Pause all watches before the function resumes with the future `result` or is cancelled."""
         for watch in [*self.watches]:
             watch.pause(result)
 
     def waits(self) -> Waits | None:
-        """Return what the function waits for; None if a part of it is running, or is about to."""
+        """Return the futures that the function is awaiting, or None if any part of it is running or ready."""
         if not self._waits:
             self._waits.append(None if self.computing else self._find_waits())
             asyncio.get_running_loop().call_soon(self._waits.clear, context=Context())
         return self._waits[0]
 
     def _find_waits(self) -> Waits | None:
-        found: Waits = {}
+        waits: Waits = {}
         pending: list[asyncio.Future[Any]] = [*self._tasks, *(self._user_tasks or ())]
         while pending:
             task = pending.pop()
-            if isinstance(task, asyncio.Task) and not (task.done() or task in found):
+            if isinstance(task, asyncio.Task) and not (task.done() or task in waits):
                 if (waiter := awaited_by(task)) is None or waiter.done():
                     return None
-                found[task] = waiter
+                waits[task] = waiter
                 pending += getattr(waiter, "_children", ())  # of `asyncio.gather`
-        return found
+        return waits
 
 
 class MutationWatch:
-    """Compares the objects that one attempt can reach, from its creation until `end`."""
+    """Watches the objects reachable from one attempt for changes, until `end` is called."""
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class MutationWatch:
         record: Callable[[], Sequence[Snapshot]],
         report: Callable[[Snapshot, dict[int, object], bool], None],
     ) -> None:
-        """Start watching. `report` gets a snapshot, its changed objects, and whether a step changed them."""
+        """Start watching. `report` takes a snapshot, its changed objects, and whether a step changed them."""
         self._activity, self._record, self._report = activity, record, report
         self._snapshots = record()
         self._waits: Waits | None = None
@@ -147,7 +147,7 @@ class MutationWatch:
         self._begin()
 
     def _compare(self, result: object = None, *, is_last: bool = False) -> None:
-        """Report any changes. `result` has woken the current task, which has run no user code since."""
+        """Report any changes. `result` woke the current task, which has run no user code since."""
         changes = [(each, changed) for each in self._snapshots if (changed := each.changed())]
         if changes:
             is_certain = self._waits is not None and all(
@@ -159,12 +159,12 @@ class MutationWatch:
 
 
 class UnusableResults:
-    """The steps of one workflow whose results are withheld, by their ids."""
+    """The ids of a workflow's steps whose results are withheld."""
 
     def __init__(self, gid: str) -> None:
         self._gid = gid
         self.changed: set[str] = set()
-        """The steps that have changed an object of the workflow, unless an operator has accepted that."""
+        """The steps that mutated one of the workflow's objects, unless an operator accepted the change."""
         self.lost: set[str] = set()
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
@@ -181,25 +181,25 @@ class UnusableResults:
         return entries
 
     def to_store(self, outcome: Entry) -> Entry | None:
-        """Return the entry for an outcome. After a change, only a success is final."""
+        """Return the entry to store for an outcome. After a mutation, only a success is final."""
         if outcome.id not in self.changed or outcome.kind == "undone":
             return outcome
         return outcome._replace(data=MARK + outcome.data) if outcome.kind == "done" else None
 
     def halt_for(self, step: Entry, what: str = "an object", *, is_done: bool = True) -> Held:
-        """Return the error for a step that has changed `what`."""
+        """Return the error for a step that mutated `what`."""
         if is_done:
             rerun = tx_command("rerun", self._gid, options=f"--from {step.id} --reason TEXT")
             return Held(f"{DIFFERS}: {_describe(step, what)}{_DONE.format(rerun=rerun)}")
         return Held(_describe(step, what) + _UNFINISHED.format(retry=tx_command("retry", self._gid)))
 
     def check_undo(self, operation: Operation, data: str, *, is_done: bool) -> None:
-        """Raise Held if an undo could not know what its step has done. `data` is the result as JSON."""
+        """Raise Held if an undo could not determine what its step did. `data` is the result as JSON."""
         step, takes_result = operation.entry, operation.undo_needs_result
         if step.id in self.changed and not (takes_result and data != "null"):
             accept = tx_command("accept", self._gid, options="--reason TEXT")
             raise Held(f"{DIFFERS}: {_describe(step, 'an object')}{_UNDO.format(accept=accept)}")
-        # The barrier of any other type of step has its result.
+        # All other step types keep their result in the barrier.
         if step.id in self.lost and takes_result and not is_done and step.type == "step":
             done = tx_command("done", self._gid, f"{step.id}/compensate", options="--reason TEXT")
             raise Held(_UNDO_WITHOUT_RESULT.format(id=step.id, name=redact(step.name), done=done))

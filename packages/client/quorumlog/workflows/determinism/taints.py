@@ -1,8 +1,8 @@
-"""Follows the values in which a replay differs from the first run.
+"""Tracks the values that differ between a replay and the first run.
 
-If a recorded step or call gets other data, it has *lost* some values, of which only hashes are left, and has
-got others, which are *tainted*. A lost value that turns up at a like step shows that the two have changed
-places. A tainted one must have no effect, since the recorded step has had its effect with another.
+When a recorded step or call receives different data, its old values, known only by their hashes, are *lost*,
+and its new values are *tainted*. A lost value that appears in a similar step shows that the two steps were
+reordered. A tainted value must have no effect, since the recorded step already acted on the old value.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from .fingerprints import Fingerprint, Inputs
 from .inputs import Value
 
 PART_CHARACTERS_MIN: Final = 4
-"""A shorter tainted value is looked for only as a whole value, since any text may contain it."""
+"""Shorter tainted values are matched only as whole values, since any text may contain them."""
 
 _SERIAL: Final = re.compile(r"(?=[A-Za-z]{0,11}\d)[0-9A-Za-z]{12}(?![0-9A-Za-z])")
-"""The end of a long id. It is tainted by itself too, since the function may build several texts from it."""
+"""The tail of a long id. It is tainted separately too, since the function may reuse it in other strings."""
 _ID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}|[0-9a-f]+")
 _ANY_PRIVATE: Final = "any"
-"""Stands for a lost hash that an id shares. If that is new in each run, it may hide a value that moves."""
+"""A placeholder for a lost hash shared with an id. An id that is new in each run may mask a moved value."""
 
 
 class Taint(NamedTuple):
-    """A tainted value, and the step that got it."""
+    """A tainted value, and the step that received it."""
 
     step: Entry
     value: Value
@@ -38,7 +38,7 @@ class Taint(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """How the inputs of a step differ from a fingerprint."""
+    """The difference between a step's inputs and a recorded fingerprint."""
 
     lost: frozenset[str]
     gained: Sequence[Value]
@@ -62,14 +62,14 @@ class Difference(NamedTuple):
         if not lost and gained:  # values were only added, as with a new field
             return cls(lost, [])
         if not lost:
-            is_reordered = recorded.order != inputs.fingerprint.order  # as a list from a set
+            is_reordered = recorded.order != inputs.fingerprint.order  # e.g. a list built from a set
             return cls(lost, inputs.parts.values if is_reordered else inputs.parts.keys)
         if recorded.scalars and recorded.scalars == inputs.fingerprint.scalars:
             gained = [each for each in gained if not inputs.is_scalar(each.input)]
         return cls(lost, gained)
 
     def is_within_journal(self, inputs: Inputs) -> bool:
-        """Return whether one value of the journal has replaced another. No clock or constant does that."""
+        """Return whether one journal value replaced another, which no clock or constant can cause."""
         return (
             bool(self.lost)
             and any(each.text in inputs.journal for each in self.gained)
@@ -86,7 +86,7 @@ class Taints:
         self._confirmed: set[str] = set()
 
     def confirm(self, inputs: Inputs) -> None:
-        """Note the values of a step that got the same data as in the first run."""
+        """Record the values of a step that received the same data as in the first run."""
         self._confirmed.update(each.text for each in inputs.parts.values if each.kind is not list)
 
     def lose(self, step: Entry, difference: Difference) -> None:
@@ -99,7 +99,7 @@ class Taints:
             self._tainted |= dict.fromkeys((value.text, *_new_serials(value.text, inputs)), taint)
 
     def losers(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
-        """Yield the like steps that have lost one of these values."""
+        """Yield the similar steps that lost one of these values."""
         if self._lost:
             group, private = _group(step), inputs.fingerprint.private
             for each in (*map(inputs.hash_of, inputs.parts.values), private, private and _ANY_PRIVATE):
@@ -107,13 +107,13 @@ class Taints:
                     yield loser
 
     def find(self, values: Sequence[Value]) -> Taint | None:
-        """Return a tainted value that is among these, or in one of them."""
+        """Return a taint whose value equals or occurs in one of `values`."""
         if not self._tainted:
             return None
         texts = _Texts([each.text for each in values])
         without_times = _Texts([each.text for each in values if not issubclass(each.kind, date)])
         for text, taint in [*self._tainted.items()]:
-            if issubclass(taint.value.kind, date):  # an equal one is another reading of the clock
+            if issubclass(taint.value.kind, date):  # an equal value may be a separate clock reading
                 is_found = without_times.has(text) or any(
                     each.source is taint.value.source for each in values
                 )
@@ -133,14 +133,14 @@ class Taints:
 
 
 class _Texts:
-    """Texts in which to look for tainted values."""
+    """Strings to search for tainted values."""
 
     def __init__(self, texts: Sequence[str]) -> None:
         self._joined = "\n".join(texts)
         self.whole = {*texts, *_SERIAL.findall(self._joined)}
 
     def has(self, text: str) -> bool:
-        """Return whether one is this text, or has it between other words."""
+        """Return whether any string equals `text` or contains it between other words."""
         if text in self.whole or len(text) < PART_CHARACTERS_MIN or text not in self._joined:
             return text in self.whole
         return len(text) > 100 or bool(re.search(f"(?<![a-z]){re.escape(text)}(?![a-z])", self._joined))
@@ -151,5 +151,5 @@ def _new_serials(text: str, inputs: Inputs) -> list[str]:
 
 
 def _group(entry: Entry) -> str:
-    """Return what the steps or calls that could change places have in common."""
+    """Return the key shared by steps or calls that could be swapped with each other."""
     return f"{entry.type} {entry.data.partition(' ')[2]}" if entry.kind == "call" else step_name(entry)

@@ -1,5 +1,5 @@
 """The execution of one workflow under one claim, until it ends, is suspended or halts.
 
-`execution.py` drives it. It executes steps through `attempts.py`, and compensates them through `rollback.py`.
-All three work on `state.py`.
+`execution.py` drives the execution, using `attempts.py` to run steps and `rollback.py` to compensate them.
+All three operate on the state in `state.py`.
 """

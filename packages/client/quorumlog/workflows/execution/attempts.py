@@ -1,7 +1,7 @@
-"""Executes one step or compensation, retries it as its policy allows, and reports its failures.
+"""Executes one step or compensation, retries it according to its policy, and reports its failures.
 
-The coordinator counts all failed attempts, and keeps some for operators. A report travels as an entry of the
-kind `error`, but does not come back: it is no part of the journal.
+The coordinator counts all failed attempts and keeps some for operators. A report is sent as an `error` entry,
+but is not part of the journal and is never returned.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from .state import CALLER, ExecutionState
 Result = TypeVar("Result")
 
 OVERDUE_MAX: Final = 10
-"""Attempts of one step that have timed out, and are still running in threads. The next waits for one."""
+"""The limit on a step's timed-out attempts still running in threads. At the limit, the next attempt waits."""
 _TRACED: Final = ("step", "transaction", "post")
-"""The others, such as `run.now`, execute no code of the user."""
+"""The step types that get a span. The others, such as `run.now`, execute no user code."""
 _ID_REUSED: Final = (
     "its id was used before by a workflow with other arguments, so the {step} in step {id} was not executed."
     " The earlier work stands, unless it was undone. Check this workflow's steps, and run `{stop}`, or"
@@ -51,7 +51,7 @@ _ID_REUSED: Final = (
 
 UNTHROTTLED_MAX: Final = 5
 INTERVAL_S: Final = 1.0
-"""After its first failures, a step makes at most one report in this time, however short its backoff is."""
+"""The minimum interval between a step's reports after its first few failures, however short its backoff."""
 
 _LIBRARY: Final = Path(__file__).parents[2]
 
@@ -69,9 +69,9 @@ class Attempts:
         *,
         is_late: bool = False,
     ) -> None:
-        """Start the task. With `undo`, it executes that as the step's compensation.
+        """Start the task. With `undo`, it executes `undo` as the step's compensation.
 
-        With `is_late`, it makes one attempt during the rollback, which is not recorded.
+        With `is_late`, it makes a single unrecorded attempt during the rollback.
         """
         work = undo or operation.work
         assert work is not None
@@ -84,14 +84,14 @@ class Attempts:
         self.timeout: Timeout | None = None
         """The timeout of the current attempt."""
         self.completion: Entry | None = None
-        """The outcome that an operator has given. It counts unless an attempt succeeds or refuses."""
+        """The outcome supplied by an operator. It applies unless an attempt succeeds or refuses."""
         self._overdue: set[asyncio.Task[Any]] = set()
         self._work = work
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
         self._sent: Counter[str] | None = None
         self.has_sent_before = False
-        """Whether an earlier attempt has sent an event or a message."""
+        """Whether an earlier attempt sent an event or a message."""
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
@@ -100,12 +100,12 @@ class Attempts:
 
     @property
     def is_working(self) -> bool:
-        """Whether the user's code is running, and does more than wait for a child workflow."""
+        """Whether user code is running and is not just waiting for a child workflow."""
         return not (self.only_waits or self._backoff or self.awaited_children)
 
     @property
     def is_only_a_call(self) -> bool:
-        """Whether the step does nothing but call a workflow, as `child.run` does, and without a limit."""
+        """Whether the step only calls a workflow, like `child.run`, with no timeout or attempt limit."""
         is_plain = self._work.timeout_s is None and self._work.retry.attempts is None
         return is_plain and not self.is_undo and is_call_of_workflow(self.operation.entry)
 
@@ -120,34 +120,34 @@ class Attempts:
 
     @property
     def outcome(self) -> Entry | None:
-        """The entry to append, if there is one, once the task has ended without an error."""
-        own = None if self.task.cancelled() else self.task.result()
-        entry = own if own and own.kind != "failed" else self.completion or own
+        """The entry to append, if any. Valid once the task has finished without an error."""
+        result = None if self.task.cancelled() else self.task.result()
+        entry = result if result and result.kind != "failed" else self.completion or result
         return entry and self.execution.unusable_results.to_store(entry)
 
     def stop(self, *, interrupt: bool = False) -> None:
-        """Begin no further attempt. `interrupt` also cancels an async one, but not one in a thread."""
+        """Start no further attempts. `interrupt` also cancels a running attempt, unless it is in a thread."""
         self._is_stopped = True
-        if self._reports is not None:  # a worker that shuts down does not wait for a step in its backoff
+        if self._reports is not None:  # a worker does not wait out a backoff when it shuts down
             self._reports.flush()
         if (interrupt or self.only_waits or self._backoff) and not self._is_interrupted:
             self._is_interrupted = True
             self.task.cancel()
 
     def complete(self, result: str) -> None:
-        """Begin no further attempt, since an operator has done the work. `result` is JSON."""
+        """Start no further attempts, because an operator did the work. `result` is JSON."""
         fields = {} if self.is_undo else {"kind": "done", "data": result}
         self.completion = self._outcome(self.execution.environment.unix_ms(), 0, fields)
         self.stop()
 
     def retry_now(self) -> None:
-        """End the backoff. A step that needed attention needs it again after one more failure."""
+        """End the backoff. A step that needed attention is flagged again after one more failure."""
         self._failures = min(self._failures, self.execution.attempts_max - 1)
         if self._backoff is not None:
             self._backoff.set()
 
     def count_in_attempt(self, message: str) -> int:
-        """Return how often the current attempt has sent a message, this time included."""
+        """Return how many times the current attempt has sent `message`, including this time."""
         self._sent = self._sent or Counter()
         self._sent[message] += 1
         return self._sent[message]
@@ -172,7 +172,7 @@ class Attempts:
         try:
             return await (self._attempt_late() if self.is_late else self._retry())
         finally:
-            CALLER.set(None)  # this object and its task would keep each other in memory
+            CALLER.set(None)  # break the reference cycle between this object and its task
             if self._reports is not None:
                 self._reports.close()
 
@@ -191,18 +191,18 @@ class Attempts:
         while not self._is_stopped:
             attempts, began = attempts + 1, environment.unix_ms()
             try:
-                if limit and (attempts > 1 or is_resumed):  # the entry `begun` stands for the first
+                if limit and (attempts > 1 or is_resumed):  # the `begun` entry records the first
                     await self.execution.record_attempt(operation, attempts)
                 is_unsure, operation.may_have_run = operation.may_have_run, True
                 return self._outcome(began, attempts, await self._attempt(attempts, is_unsure=is_unsure))
-            except Gone:  # it has not run: it was stopped, or the claim is over
+            except Gone:  # the attempt never ran: the step was stopped, or the claim ended
                 if limit:
                     self.execution.withdraw_attempt(operation, attempts)
                 break
             except Halted as error:
                 if isinstance(error, ResultLost):
                     self.execution.append(Entry("attempt", operation.id, attempts=attempts, error=LOST))
-                # An operator can complete only a step or a compensation that the history has.
+                # An operator can complete only a step or a compensation that is in the history.
                 if isinstance(error, ResultLost) or self.is_undo:
                     self._report(error, began, None)
                 raise
@@ -227,7 +227,7 @@ class Attempts:
         )
 
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
-        """Return the fields of the outcome. Raises Halted, or the error for which to retry."""
+        """Return the fields of the outcome. Raises Halted, or an error that should be retried."""
         step, self._sent = f"{self.operation.entry.type} {self._name}", None
         self.has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
         try:
@@ -238,15 +238,15 @@ class Attempts:
         except (Refused, RolledBack) as error:
             if self.is_undo:
                 raise
-            if isinstance(error, Stopped):  # nothing was compensated, so this is no refusal
+            if isinstance(error, Stopped):  # nothing was compensated, so this is not a refusal
                 return stopped_fields(error)
             refusal = Refusal.parse(str(error))
             if refusal.is_reuse(self.execution.payload_digest):
-                # A rollback could undo the first use's work, through steps that took this for a duplicate.
+                # A rollback could undo the first use's work via steps that treated this as a duplicate.
                 stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
                 raise Held(_ID_REUSED.format(step=redact(step), id=self.operation.id, stop=stop)) from None
             check_refusal(self.execution, self.operation.entry, refusal)
-            is_child = is_call_of_workflow(self.operation.entry)  # all attempts have asked the same one
+            is_child = is_call_of_workflow(self.operation.entry)  # all attempts called the same workflow
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo if is_unsure else ""
             return {
@@ -257,11 +257,11 @@ class Attempts:
                 "undo": undo,
                 "may_be_committed": int(isinstance(error, RolledBack) and error.may_be_committed),
             }
-        except (NotStorable, WrongUse) as error:  # of a transaction, which was rolled back
+        except (NotStorable, WrongUse) as error:  # raised in a transaction, which was rolled back
             raise Halted(f"{step} in step {self.operation.id}: {error}") from error
         if self.is_undo:
             return {}
-        if isinstance(result, Entry):  # the outcome of a call of another workflow
+        if isinstance(result, Entry):  # the outcome of a call to another workflow
             return {name: getattr(result, name) for name in ("kind", "data", "error", "may_be_committed")}
         try:
             return {
@@ -292,7 +292,7 @@ class Attempts:
         return self.execution.lost_steps.attempt(self.operation, self._call, is_undo=self.is_undo)
 
     def _call(self) -> Awaitable[Any]:
-        """Call the step. Raises Gone if it was stopped, perhaps while an earlier call asked its barrier."""
+        """Call the step. Raises Gone if it was stopped, e.g. while an earlier call queried its barrier."""
         if self._is_stopped:
             raise Gone
         attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))
@@ -321,7 +321,7 @@ class Attempts:
         )
 
     def _note_failure(self, error: Exception) -> None:
-        """Log a failed attempt, and flag the workflow after too many, or after an unclear answer."""
+        """Log a failed attempt. Flag the workflow after too many failures or an unclear response."""
         self._failures += 1
         call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
         text = f"{type(error).__name__}: {redact(text_of(error))}"
@@ -364,8 +364,8 @@ class Timeout:
     ) -> Result:
         """Return the result of an attempt, or cancel it and raise TimeoutError.
 
-        A thread cannot be cancelled, so `on_overdue` then gets the task, which ends when the attempt does.
-        A cancellation is passed on to the attempt, and waits for it until the timeout.
+        On timeout, the task is passed to `on_overdue`, since an attempt in a thread cannot be cancelled. A
+        cancellation is forwarded to the attempt, which is then awaited until the timeout.
         """
         task, cancellation = start_task(attempt), None
         try:
@@ -380,14 +380,14 @@ class Timeout:
             self._expired.cancel()
         if task.done():
             return task.result()
-        if cancellation is None:  # a second one would abandon its thread
+        if cancellation is None:  # a second cancellation would abandon the thread
             task.cancel()
         on_overdue(task)
         raise cancellation or TimeoutError(f"no result within {self._seconds:g} s")
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Stop the timer during the block, and start it anew afterwards."""
+        """Stop the timer during the block, and restart it afterwards."""
         self._timer.cancel()
         try:
             yield
@@ -397,7 +397,7 @@ class Timeout:
 
 
 async def uncancelled(function: Callable[[], Awaitable[Result]]) -> Result:
-    """Await user code. A cancellation that is not this task's own becomes a RuntimeError."""
+    """Await user code, converting any cancellation not aimed at this task into a RuntimeError."""
     try:
         return await function()
     except asyncio.CancelledError as error:
@@ -408,7 +408,7 @@ async def uncancelled(function: Callable[[], Awaitable[Result]]) -> Result:
 
 
 def failure_entry(error: BaseException) -> Entry:
-    """Return the report of an exception, without credentials. The caller adds the step and the times."""
+    """Return the report for an exception, with credentials redacted. The caller adds the step and times."""
     kind = type(error)
     return Entry(
         "error",
@@ -421,9 +421,9 @@ def failure_entry(error: BaseException) -> Entry:
 
 def _traceback_of(error: BaseException) -> str:
     """Format a traceback without the library's frames, and without the message, which may vary."""
-    found = TracebackException.from_exception(error)
-    found.stack[:] = [frame for frame in found.stack if not Path(frame.filename).is_relative_to(_LIBRARY)]
-    text = "".join(found.format()).removesuffix("".join(found.format_exception_only())).rstrip()
+    summary = TracebackException.from_exception(error)
+    summary.stack[:] = [frame for frame in summary.stack if not Path(frame.filename).is_relative_to(_LIBRARY)]
+    text = "".join(summary.format()).removesuffix("".join(summary.format_exception_only())).rstrip()
     text = redact(text).encode(errors="replace").decode()
     if len(text) <= TRACEBACK_CHARACTERS_MAX:
         return text
@@ -431,7 +431,7 @@ def _traceback_of(error: BaseException) -> str:
 
 
 class FailureReports:
-    """Rate-limits the failure reports of one step. A delayed one is merged into the next, and counted."""
+    """Rate-limits one step's failure reports. A delayed report is counted and merged into the next."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -456,7 +456,7 @@ class FailureReports:
     def _tick(self) -> None:
         self._timer = None
         if self._held is not None:
-            if not (self._last and self._journal.is_queued(self._last)):  # as in an outage
+            if not (self._last and self._journal.is_queued(self._last)):  # e.g. during an outage
                 self.flush()
             self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick, context=Context())
 

@@ -1,7 +1,7 @@
 """Tracks and records the calls that one execution makes to other workflows.
 
-`child_calls.py` makes the calls. docs/reference/workflow-api.md says what becomes of a child when its parent
-ends.
+`child_calls.py` makes the calls. See docs/reference/workflow-api.md for what happens to a child when its
+parent ends.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..replay.outcomes import Ended
 from ..replay.replay import Replay
 
 REQUESTS_MAX: Final = 10_000
-"""The entries of the kind `request` in one journal. Further requests are sent without one."""
+"""The limit on `request` entries per journal. Further requests are sent without an entry."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -38,29 +38,29 @@ class Parent(Protocol):
 class Children:
     def __init__(self, execution: Parent) -> None:
         self.ids: dict[str, bool] = {}
-        """The workflows that a rollback cancels, and whether the journal has each yet."""
+        """The workflows that a rollback cancels, each mapped to whether the journal records it yet."""
         self.started: set[str] = set()
-        """The workflows that it has started without waiting. Each becomes a child once it is awaited."""
+        """The workflows started without waiting. Each becomes a child once it is awaited."""
         self.inherited: set[str] = set()
-        """The children whose outcome an earlier round of `continue_as_new` has not received."""
+        """The children whose outcome an earlier round of `continue_as_new` did not receive."""
         self.awaited: Counter[str] = Counter()
-        """The workflows that it is waiting for, also in steps. "" is one of another cluster, or a backoff."""
+        """The awaited workflows, including in steps. "" means a backoff or another cluster's workflow."""
         self.cancelled: list[Ended] = []
-        """How the workflows have ended that its compensations have cancelled."""
+        """The outcomes of the workflows that compensations cancelled."""
         self.unrecorded: set[str] = set()
-        """The workflows that the function has started, run or told something without an entry in the journal,
-        as it does after a cancel."""
+        """The workflows that the function started, ran or signalled without a journal entry, as happens after
+        a cancellation."""
         self._execution = execution
         self._by_step: defaultdict[str, set[str]] = defaultdict(set)
         self._steps: dict[str, list[str]] = {}
-        """For each child: the steps that wait for it."""
+        """The steps that await each child."""
         self._requests: dict[tuple[str, ...], Entry] = {}
         self._unstored: set[tuple[str, ...]] = set()
         self._announced: dict[str, str] = {}
-        """What the coordinator is told: for each awaited workflow, the step that ends with it, or ""."""
+        """The waits reported to the coordinator: for each workflow, the step that ends with it, or ""."""
 
     def receive(self, entries: Iterable[Entry]) -> None:
-        """Take entries as they arrive, before they are handed to the function."""
+        """Process entries on arrival, before they are delivered to the function."""
         for entry in entries:
             if entry.kind == "child":
                 self.ids[entry.name] = True
@@ -82,7 +82,7 @@ class Children:
         return self._by_step.get(step_id, set())
 
     async def record(self, entry: Entry) -> None:
-        """Store the entry `child`, before that workflow is created or adopted. Raises Gone."""
+        """Store a `child` entry before the child is created or adopted. Raises Gone."""
         execution, gid = self._execution, entry.name
         execution.replay.children_ahead.pop(gid, None)
         if gid not in self.ids:
@@ -96,10 +96,10 @@ class Children:
         await execution.until(lambda: self.ids[gid], unless_halted=False)
 
     async def record_request(self, entry: Entry) -> str:
-        """Store the entry `request`, before a step sends that request. Raises Gone.
+        """Store a `request` entry before a step sends the request. Raises Gone.
 
-        Returns a random text that is the same in all attempts of the step; "" if nothing can be stored.
-        The stored entry has it in front of its own `data`.
+        Returns a nonce that is the same in all attempts of the step, or "" if nothing can be stored. The
+        nonce is prepended to the stored entry's `data`.
         """
         key = _key(entry)
         if key not in self._requests:
@@ -116,13 +116,13 @@ class Children:
         return (step.id, step.undo if is_undo else "", "send", "") in self._requests
 
     def has_run_any(self, step: Entry) -> bool:
-        """Return whether a step may have asked for a workflow to be run, in this cluster or in another."""
+        """Return whether a step may have requested a workflow run, in this or another cluster."""
         return bool(self.of_step(step.id)) or (step.id, "", "run", "") in self._requests
 
     def may_be_committed(self, ends: Mapping[str, Ended], undone: Container[str]) -> bool:
-        """Return whether work of another workflow may outlast the rollback.
+        """Return whether another workflow's work may outlast the rollback.
 
-        `ends` says how each child has ended, and `undone` has the steps that were compensated.
+        `ends` maps each child to its outcome, and `undone` contains the compensated steps.
         """
 
         def stands(gid: str, ended: Ended) -> bool:
@@ -138,7 +138,7 @@ class Children:
         )
 
     def to_carry_over(self) -> Iterator[Entry]:
-        """Yield the entries with which the next round of `continue_as_new` may still await these children."""
+        """Yield the entries that let the next round of `continue_as_new` await these children."""
         for gid in [*self.ids, *self.inherited - self.ids.keys()][:REQUESTS_MAX]:
             if not self._has_outcome(gid):
                 yield Entry("request", type="run", name=gid)
@@ -163,7 +163,7 @@ class Children:
                     self._execution.journal.set_awaited(self._announced, is_urgent=False)
 
     def announce(self, gid: str, step_id: str) -> None:
-        """Tell the coordinator of a wait. It looks for deadlocks, and can end the step, if one is given."""
+        """Report a wait to the coordinator, which checks for deadlocks and can finish the given step."""
         if gid not in self._announced or (step_id and not self._announced[gid]):
             self._announced[gid] = step_id
             self._execution.journal.set_awaited(self._announced, is_urgent=True)

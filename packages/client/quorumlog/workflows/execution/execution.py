@@ -1,14 +1,14 @@
-"""Executes one workflow under one claim, until it ends or this worker cannot go on.
+"""Executes one workflow under one claim, until it ends or this worker cannot continue.
 
 the function                       then
 ---------------------------------  -------------------------------------------------------------------
-returns                            the workflow has succeeded, unless a cancel came first
+returns                            the workflow succeeds, unless a cancel came first
 raises Refused or StepFailed,      running steps end, children are cancelled, steps are compensated in
-or is cancelled                    reverse order, and it has failed
-continues as new                   running steps end, and any worker begins it again, with a new journal
+or is cancelled                    reverse order, and the workflow fails
+continues as new                   running steps end, and any worker restarts it with a new journal
 is rewound by an operator          running steps end, later ones are compensated, and it is replayed
-only waits, for long               it is suspended (`suspension.py`), and replayed when the wait is over
-raises anything else, or diverges  it halts, and waits for a worker with other code or for an operator
+only waits, for a long time        it is suspended (`suspension.py`), and replayed when the wait ends
+raises anything else, or diverges  it halts, and waits for a worker with different code or an operator
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ Result = TypeVar("Result")
 
 STEPS_MAX: Final = 10_000
 UNWIND_S: Final = 5.0
-"""How long a cancelled function has to end, before its steps are compensated all the same."""
+"""How long a cancelled function has to unwind before its steps are compensated anyway."""
 
 _CLEARING_KINDS: Final = frozenset(("cancel", "retry", "complete", "rewind"))
-"""With these entries, the coordinator clears the reason for attention."""
+"""The entry kinds that make the coordinator clear the reason for attention."""
 
 _IRREVERSIBLE: Final = (
     "it has failed after its point of no return, and cannot be rolled back. Let the function handle this, run"
@@ -63,14 +63,14 @@ logger = logging.getLogger("quorumlog.workflows")
 
 
 class Irreversible(Halted):
-    """The function has failed after its point of no return."""
+    """The function failed after its point of no return."""
 
 
 class Execution(ExecutionState):
     """Connects a workflow's function, its `Replay` and its `Journal`.
 
-    Once it is over, it is in no reference cycle. An idle worker never runs the garbage collector, and so
-    would keep the memory of the workflows that it has suspended.
+    A finished execution is not part of any reference cycle. An idle worker never runs the garbage collector,
+    so cycles would keep suspended workflows in memory.
     """
 
     def __init__(
@@ -92,22 +92,22 @@ class Execution(ExecutionState):
 
     @property
     def steps(self) -> list[asyncio.Task[Any]]:
-        """The tasks that execute its steps, also those that have timed out."""
+        """The tasks that execute steps, including timed-out attempts."""
         return [*(each.task for each in self.running.values()), *self.overdue]
 
     @property
     def is_waiting(self) -> bool:
-        """Whether its function has begun, and only waits: for a timer, a message, a child or a backoff."""
+        """Whether the function has started and is only waiting for a timer, message, child or backoff."""
         return self._has_begun and self._only_waits()
 
     @property
     def is_between_steps(self) -> bool:
-        """Whether a function that does not wait for the engine computes, or awaits something else."""
+        """Whether the function is computing, or awaiting something other than the engine."""
         return self._has_begun and not self.running and self.journal.is_idle
 
     @property
     def can_suspend(self) -> bool:
-        """Whether a replay would bring a waiting workflow to where it is, as far as the engine can tell."""
+        """Whether a replay would restore a waiting workflow's state, as far as the engine can determine."""
         if not self.may_suspend or self.is_stopping or self.replay.is_paused or self.replay.rollback:
             return False
         awaited = self.children.awaited
@@ -117,7 +117,7 @@ class Execution(ExecutionState):
             each.only_waits or each.only_awaits_child for each in self.running.values()
         )
 
-    # --- the life of an execution ---------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Read the journal. Raises Gone."""
@@ -145,9 +145,9 @@ class Execution(ExecutionState):
     async def run(
         self, function: Callable[[], Awaitable[Any]], returns: Any, cancel_child: CancelChild
     ) -> Ended:
-        """Run a function whose result is annotated as `returns`, and store how it ended.
+        """Run a function whose return annotation is `returns`, and store its outcome.
 
-        Raises Gone, or whatever has halted the workflow.
+        Raises Gone, or the error that halted the workflow.
         """
         try:
             try:
@@ -155,7 +155,7 @@ class Execution(ExecutionState):
             except Exception as error:
                 await self._halt(error)
         except Gone:
-            if self.journal.ended is not None:  # an operator has stopped it
+            if self.journal.ended is not None:  # an operator stopped the workflow
                 return self.journal.ended
             raise
         finally:
@@ -200,7 +200,7 @@ class Execution(ExecutionState):
         self.replay.schedule()
 
     async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
-        """Wait for the function or for a cancel, and end the workflow. Raises Gone once that is stored."""
+        """Wait for the function or for a cancel, and end the workflow. Raises Gone once the end is stored."""
         replay = self.replay
         if BARRIERS in self.holds or RESENT in self.holds:
             await self._check_barriers()
@@ -234,9 +234,9 @@ class Execution(ExecutionState):
         raise AssertionError
 
     async def _begin_unawaited_steps(self, function: asyncio.Task[Any]) -> None:
-        """Begin the steps that its tasks have asked for, if the function has returned or continues as new.
+        """If the function returned or continued as new, start the steps that its tasks requested.
 
-        Such a step may be the loser of a race, which can take any time, so nothing waits for its outcome.
+        Such a step may be the loser of a race and run indefinitely, so its outcome is not awaited.
         """
         replay = self.replay
         if not function.done() or function.cancelled():
@@ -250,8 +250,8 @@ class Execution(ExecutionState):
             await self.until(lambda: self.journal.is_idle)  # an attempt may have to be recorded first
 
     async def _continue(self, request: Continued) -> str:
-        """Begin a new journal. Raises Gone once that is stored, and returns "" if a cancel came first."""
-        if self.redelivery.earlier_digest:  # the new journal would not say so
+        """Start a new journal. Raises Gone once it is stored, or returns "" if a cancel came first."""
+        if self.redelivery.earlier_digest:  # the new journal would not record the reuse
             raise self.redelivery.held("it cannot continue as new")
         self.comparison.check_output(request.arguments, "continue_as_new")
         self.lost_steps.check_end(continues=True)
@@ -272,25 +272,25 @@ class Execution(ExecutionState):
         return ""
 
     async def _end_steps_under_lock(self) -> None:
-        """Keep a lock until no step runs: neither the loser of a race, nor one that has timed out."""
+        """Keep a lock until no step is running, including race losers and timed-out attempts."""
         if self.lock is not None:
             self._drain()
             await self.until(lambda: not self.running or self.replay.rollback is not None)
             await self.wait_for_overdue()
 
     def _drain(self) -> None:
-        """Let running steps end, but not wait for other workflows, which may take any time."""
+        """Let running steps finish, but interrupt waits for other workflows, which are unbounded."""
         self.is_draining = True
         for attempts in self.running.values():
             attempts.stop(interrupt=attempts.awaited_children > 0)
 
     def suspend(self) -> None:
-        """Ask to give up a workflow that only waits. No step starts until the coordinator has answered."""
+        """Request suspension of a waiting workflow. No step starts until the coordinator responds."""
         self.is_suspending = self.replay.is_paused = True
         self.journal.suspend([*self.children.awaited])
 
     async def _halt(self, error: Exception) -> NoReturn:
-        """Give the workflow up, after its running steps have ended. Raises what its callers get."""
+        """Release the workflow once its running steps finish, and raise the error for its callers."""
         self._halted = error
         is_bug = not isinstance(error, Halted)
         text = describe_bug(error) if is_bug else text_of(error)
@@ -332,7 +332,7 @@ class Execution(ExecutionState):
         self._stop_steps(interrupt=False)
 
     def abandon(self) -> None:
-        """Stop at once, because the claim is over. Steps that outlive a successful workflow may finish."""
+        """Stop immediately because the claim ended. Steps that outlive a successful workflow may finish."""
         ended = self.journal.ended
         if ended is not None and ended.succeeded and self._is_open and not self.journal.is_closed:
             for operation in self.replay.root.unfinished():
@@ -346,7 +346,7 @@ class Execution(ExecutionState):
         self.progressed()
 
     def _warn_if_dropped(self, operation: Operation) -> None:
-        """Log a step that a task has asked for too late. The loser of a race does so too."""
+        """Log a step that a task requested too late, as the loser of a race also can."""
         if operation.work and not (operation.is_running or operation.work.only_waits):
             step = operation.entry
             logger.warning(_DROPPED, self.gid, step.type, redact(step.name))
@@ -372,7 +372,7 @@ class Execution(ExecutionState):
         return Rollback(self, self._track, self.running)
 
     async def _end_steps(self, function: asyncio.Task[Any], reason: str) -> None:
-        """Store the decision to roll back, and wait until no step runs and the function has ended."""
+        """Store the decision to roll back, and wait until the steps and the function have finished."""
         replay = self.replay
         if replay.rollback is None:
             is_busy = self.running or self.overdue or self.children.ids or not self.journal.is_idle
@@ -392,7 +392,7 @@ class Execution(ExecutionState):
         self._stop_function()
         await self.wait_for_overdue()
 
-    # --- what operators ask for -----------------------------------------------------------------------------
+    # --- operator actions -----------------------------------------------------------------------------------
 
     def _begin_rewind(self) -> None:
         self._must_rewind = self.has_ended = True
@@ -402,9 +402,9 @@ class Execution(ExecutionState):
                 waiter.set_result(None)
 
     async def _rewind(self) -> None:
-        """Compensate the later steps. Raises Gone once that is stored, and returns if a cancel came first."""
+        """Compensate the later steps. Raises Gone once that is stored, or returns if a cancel came first."""
         replay, self._must_rewind = self.replay, False
-        for attempts in self.running.values():  # an earlier step may have no further attempt
+        for attempts in self.running.values():  # an earlier step may have no attempts left
             attempts.stop(interrupt=self._is_later(attempts.operation))
         await self.until(
             lambda: replay.rollback is not None or not any(each.is_working for each in self.running.values())
@@ -412,7 +412,7 @@ class Execution(ExecutionState):
         self._stop_steps(interrupt=True)
         await self.until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
         self._stop_function()
-        for operation in replay.operations.values():  # or the function's end would stop their compensations
+        for operation in replay.operations.values():  # otherwise the function's end stops their undos
             replay.give_up(operation)
         await self.wait_for_overdue()
         rollback = self._rollback()
@@ -427,11 +427,11 @@ class Execution(ExecutionState):
         return self.replay.recorded.get(operation.id, operation.entry).seen >= self.actions.rewind.seen
 
     def _complete(self, attempts: Attempts) -> None:
-        """Stop the attempts of a step if an operator has completed it."""
+        """Stop a step's attempts if an operator has completed the step."""
         if result := self.operator_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
             attempts.complete(result)
 
-    # --- what the function asks for -------------------------------------------------------------------------
+    # --- called by the workflow function --------------------------------------------------------------------
 
     def spawn(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run the function, or a branch of it, in a task."""
@@ -442,12 +442,12 @@ class Execution(ExecutionState):
 
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         del self.tasks[task]
-        with suppress(asyncio.CancelledError):  # the task drops that now, and with it the function's frames
-            task.exception()  # nobody may be left to retrieve it
+        with suppress(asyncio.CancelledError):  # this makes the task drop the error and the function's frames
+            task.exception()  # nothing else may retrieve it
         self.progressed()
 
     async def perform(self, operation: Operation, inputs: Inputs | None = None) -> Entry:
-        """Return the entry that ends an operation, once the journal has it. Raises Cancelled and Gone."""
+        """Return an operation's outcome once it is in the journal. Raises Cancelled and Gone."""
         replay = self.replay
         if not self.is_terminated:
             try:
@@ -482,7 +482,7 @@ class Execution(ExecutionState):
         raise Gone if self.is_terminated else Cancelled
 
     def _is_unusable(self, outcome: Entry) -> bool:
-        """Halt instead of going on without a step's change. A rollback or a rewind starts no new step."""
+        """Halt rather than continue without a step's mutation. Rollbacks and rewinds start no new steps."""
         if outcome.id not in self.unusable_results.changed or self.replay.has_rollback or self.actions.rewind:
             return False
         self.halt(self.unusable_results.halt_for(outcome))
@@ -498,14 +498,14 @@ class Execution(ExecutionState):
             self.progressed()
 
     def set_progress(self, data: str) -> None:
-        """Publish the progress, unless an earlier execution has done so, and perhaps a later one."""
+        """Publish progress, unless an earlier execution already published this or a later value."""
         if not (self.is_terminated or self.replay.has_later_step):
             self.journal.set_progress(data)
 
-    # --- what the replay and the journal ask for ------------------------------------------------------------
+    # --- callbacks for the replay and the journal -----------------------------------------------------------
 
     def drop_timers(self, timers: Sequence[str]) -> None:
-        if not self.replay.is_replaying:  # otherwise an earlier worker has done that, or they fire unnoticed
+        if not self.replay.is_replaying:  # otherwise an earlier worker dropped them, or they fire unnoticed
             self.journal.drop_timers(timers)
 
     def start(self, operation: Operation) -> None:
@@ -529,7 +529,7 @@ class Execution(ExecutionState):
             self._receive_actions(entries)
         elif self.actions.rewind is not None:
             self.actions.receive(entries)
-        if self.is_suspending and not self.is_terminated:  # the coordinator has declined
+        if self.is_suspending and not self.is_terminated:  # the coordinator declined
             self.is_suspending, self.replay.is_paused = False, self.is_stopping or self.has_ended
             self.replay.schedule()
         if entries and not self.is_terminated:
@@ -549,7 +549,7 @@ class Execution(ExecutionState):
                 self.holds.add(RESENT)
                 if BARRIERS not in self.holds:  # otherwise it halts after that check
                     self.halt(held_as_resent(self))
-            elif entry.kind == "retry":  # that of `tx release` names a hold
+            elif entry.kind == "retry":  # the entry for `tx release` names a hold
                 self.holds.discard(entry.type)
 
     def _track(self, attempts: Attempts) -> None:
@@ -569,7 +569,7 @@ class Execution(ExecutionState):
                 else Halted(f"step {operation.id} has raised {type(error).__name__}: {error}")
             )
         elif attempts.is_late or (operation.id in self.replay.outcomes and not attempts.is_undo):
-            pass  # the coordinator has recorded the end of its child
+            pass  # the coordinator recorded the child's outcome
         elif entry := attempts.outcome:
             self.journal.append(entry)
             if attempts.is_undo:
@@ -593,7 +593,7 @@ class Execution(ExecutionState):
             self.on_progress(self)
 
     def _only_waits(self) -> bool:
-        """Return whether it only waits: for a slot, a timer, an event, a child or the end of a backoff."""
+        """Return whether the workflow is only waiting for a slot, timer, event, child or backoff."""
         if (
             self.is_terminated
             or self.activity.computing
@@ -610,12 +610,12 @@ class Execution(ExecutionState):
         )
 
     def _check_for_stall(self, last_position: int) -> None:
-        """Flag a replay that makes no progress. It cannot fail, since the function may await anything."""
+        """Flag a stalled replay. This is not an error, since the function may await anything."""
         replay, attention = self.replay, ""
         if replay.position == last_position and (blocker := replay.blocker):
-            what = "end the wait for step" if blocker.kind == "closed" else "come to step"
+            action = "end the wait for step" if blocker.kind == "closed" else "come to step"
             attention = (
-                f"its replay waits for the function to {what} {blocker.id}. Either the code has changed, or"
+                f"its replay waits for the function to {action} {blocker.id}. Either the code has changed, or"
                 " it awaits something that is not a step. For long waits, use run.sleep and run.event"
             )
         self.health.flag("replay", attention)
@@ -627,7 +627,7 @@ class Execution(ExecutionState):
 
 
 def _request_to_continue(error: BaseException) -> Continued | None:
-    """Return the exception of `continue_as_new`. `asyncio.TaskGroup` wraps it in a group."""
+    """Return the exception raised by `continue_as_new`, unwrapping any `asyncio.TaskGroup` group."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error if isinstance(error, Continued) else None

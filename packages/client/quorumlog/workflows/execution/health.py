@@ -10,15 +10,15 @@ from ..._protocol.holds import WENT_ON
 from ..journal.journal import Journal
 
 SETTLE_S: Final = 0.05
-"""A workflow counts as waiting once it has been so for this long."""
+"""How long a workflow must be idle before it counts as waiting."""
 _INHERITED: Final = "earlier worker"
 
 
 class Health:
-    """The reasons for which one execution needs attention. Each ends when its cause does."""
+    """The reasons why an execution needs attention. Each is cleared when its cause is resolved."""
 
     def __init__(self, journal: Journal, attention: str, expiries: int) -> None:
-        """Begin with the reason that an earlier worker has reported, and the number of workers lost."""
+        """Initialize with the reason reported by an earlier worker, and the number of workers lost."""
         self.on_healthy: Callable[[], None] = lambda: None
         self._journal = journal
         self._reasons = {_INHERITED: attention} if attention else {}
@@ -28,11 +28,11 @@ class Health:
 
     @property
     def is_flagged(self) -> bool:
-        """Whether a reason keeps the workflow in memory. That of lost steps survives a suspension."""
+        """Whether a reason keeps the workflow in memory. The reason for lost steps survives a suspension."""
         return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:
-        """Set the reason that belongs to a cause, such as a step's id. "" clears it."""
+        """Set the reason for a cause, such as a step id. An empty string clears it."""
         if attention:
             self._reasons.pop(_INHERITED, None)
             self._reasons[cause] = attention
@@ -44,12 +44,12 @@ class Health:
             self._journal.flag(current)
 
     def reset(self) -> None:
-        """Forget all reasons: an operator has cleared them."""
+        """Discard all reasons, because an operator cleared them."""
         self._reasons.clear()
         self.flag("", "")
 
     def note_cleared(self) -> None:
-        """Note that the coordinator has cleared the reason. One that still holds is reported again."""
+        """Record that the coordinator cleared the reason, so that any remaining reason is reported again."""
         self._reasons.pop(_INHERITED, None)
         self._reported = ""
 
@@ -58,7 +58,7 @@ class Health:
         self.flag(_INHERITED, "")
 
     def watch(self, only_waits: Callable[[], bool], has_steps: Callable[[], bool]) -> None:
-        """Check shortly whether the workflow only waits, which counts as progress."""
+        """Schedule a check of whether the workflow is only waiting, which counts as progress."""
         if self._check is not None or not (self._is_suspect or _INHERITED in self._reasons):
             return
 

@@ -1,16 +1,16 @@
-"""The *lost steps* of a workflow: its databases have them, but a restore has taken them from its journal.
+"""Tracks *lost steps*: steps that a workflow's databases record but a restore removed from its journal.
 
-Each call to a barrier first asks it for the workflow's rows from before the restore
-(`_protocol/step_rows.py`). While a lost step is known, the workflow needs attention, and this happens:
+Each call to a barrier first queries it for the workflow's rows from before the restore
+(`_protocol/step_rows.py`). While any lost step is known, the workflow needs attention, and these rules apply:
 
     the function                        then                            unless an operator has run
     ----------------------------------  ------------------------------  --------------------------
-    comes to a lost step                it gets the recorded outcome
-    comes to a step without a barrier   it is held                      `tx release`, once
-    comes to any other step             it is held                      `tx accept`, for that step
+    reaches a lost step                 it gets the recorded outcome
+    reaches a step without a barrier    it is held                      `tx release`, once
+    reaches any other step              it is held                      `tx accept`, for that step
     ends, or is to be rolled back       it is held                      `tx accept`
 
-`tx done` says that the step at which it is held is one of the lost ones.
+`tx done` declares that the step at which the workflow is held is one of the lost steps.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from .operator_actions import OperatorActions, release_command
 from .redeliveries import WITH_BARRIER, WITHOUT_BARRIER
 
 NAMED_MAX: Final = 12
-"""How many lost steps a reason for attention names. It counts the others."""
+"""The most lost steps named in a reason for attention. The rest are only counted."""
 
 _RUN_SUFFIX: Final = re.compile(r"(?:-r(\d+))?(?:=[0-9a-f]+)?$")
-"""What a branch id has behind the id of its step: after a rerun, and if another step has that position."""
+"""The suffixes of a branch id after its step id: for a rerun, and for a position shared with another step."""
 
 
 class _Execution(Protocol):
@@ -56,28 +56,28 @@ class _Execution(Protocol):
 
 
 class LostSteps:
-    """What one execution has learned of the barrier rows of its workflow."""
+    """Tracks the barrier rows that one execution has discovered for its workflow."""
 
     def __init__(self, execution: _Execution, before_unix_s: int) -> None:
         """Create the tracker. `before_unix_s` is 0 unless a restore may have lost steps."""
         self._execution = execution
         self._before_unix_s = before_unix_s
         self._rows: dict[tuple[str, str], StepRow] = {}
-        """All that were listed, by their branch ids and tags."""
+        """All listed rows, by branch id and tag."""
         self._followed: set[StepRow] = set()
-        """The listed rows that the journal has."""
+        """The listed rows that are in the journal."""
         self._listing: dict[str, dict[str, str]] = {}
-        """The parameters of the steps whose current call asks for a list."""
+        """The query parameters of the steps whose current call requests a listing."""
         self._branch_ids: dict[str, str] = {}
         self._is_reported = False
         self._begun: set[str] = set()
         self._ended: set[str] = set()
         self._accepted: set[str] = set()
-        """The steps that had begun when an operator accepted a step."""
+        """The steps that had started when an operator accepted a step."""
         self._may_repeat = self._may_end = False
 
     def receive(self, entries: Iterable[Entry]) -> None:
-        """Note what operators have allowed since the last restore."""
+        """Record what operators have allowed since the last restore."""
         for entry in entries if self._before_unix_s else ():
             if entry.kind in ("begun", "call"):
                 self._begun.add(entry.id)
@@ -91,7 +91,7 @@ class LostSteps:
     # --- calls ----------------------------------------------------------------------------------------------
 
     def parameters(self, entry: Entry) -> dict[str, str]:
-        """Return the query parameters that this adds to a step's call, or replaces in it."""
+        """Return the query parameters to add to or override in a step's call."""
         step = self._execution.replay.operations.get(entry.id)
         parameters = {step_rows.STEP_PARAMETER: self._label((step.twin or step.entry) if step else entry)}
         if entry.id in self._branch_ids:
@@ -103,7 +103,7 @@ class LostSteps:
         if not self._before_unix_s:
             return await call()
         if step.entry.type in WITH_BARRIER:
-            return await self._ask(step, call, is_undo=is_undo)
+            return await self._call_barrier(step, call, is_undo=is_undo)
         if step.entry.type in WITHOUT_BARRIER and not is_undo:
             if any(_position(row) == step.id for row in self._lost()):
                 self._check_step(step)
@@ -111,10 +111,10 @@ class LostSteps:
         return await call()
 
     async def look_up(self, step: Operation, call: Callable[[], Awaitable[Any]]) -> None:
-        """Make a call that has no effect, and learn the rows of its barrier."""
-        await (self._ask(step, call, is_look_up=True) if self._before_unix_s else call())
+        """Make a side-effect-free call to discover the rows of a step's barrier."""
+        await (self._call_barrier(step, call, is_look_up=True) if self._before_unix_s else call())
 
-    async def _ask(
+    async def _call_barrier(
         self,
         step: Operation,
         call: Callable[[], Awaitable[Any]],
@@ -123,7 +123,7 @@ class LostSteps:
         is_look_up: bool = False,
     ) -> Any:
         """Call a barrier. If it lists rows instead, decide whether to repeat the call."""
-        if step.entry.earlier_digest:  # it only looks up the work of other arguments (`redeliveries.py`)
+        if step.entry.earlier_digest:  # only a lookup of work done with other arguments (`redeliveries.py`)
             return await call()
         is_action = not (is_undo or is_look_up)
         listing = {step_rows.LIST_PARAMETER: str(self._before_unix_s)}
@@ -134,7 +134,7 @@ class LostSteps:
         self._listing[step.id] = listing
         try:
             return await call()
-        except Refused as refusal:  # any other refusal comes again
+        except Refused as refusal:  # any other refusal will recur below
             rows = step_rows.listed_in(str(refusal))
         finally:
             del self._listing[step.id]
@@ -148,7 +148,7 @@ class LostSteps:
         return await call()
 
     def _own_row(self, step: Operation, rows: Iterable[StepRow]) -> StepRow | None:
-        """Return the row of an earlier run of this step, unless an operator has had that run again."""
+        """Return the row from an earlier run of this step, unless an operator requested a rerun since."""
         tag, actions = self._tag(step.entry), self._execution.actions
         is_rerun = any(_label_of(run).startswith(tag) for run in actions.earlier_runs(step.id))
         wanted = actions.branch_id(step.entry) if is_rerun else step.id
@@ -162,17 +162,17 @@ class LostSteps:
         )
 
     def _choose_branch(self, step: Operation, rows: list[StepRow]) -> None:
-        """Give a step the id of its row, or one of its own if another step has a row under its id."""
+        """Give a step its row's branch id, or a new id if another step has a row under the usual one."""
         if step.twin:
             return
-        tag, usual = self._tag(step.entry), self._execution.actions.branch_id(step.entry)
-        if own := self._own_row(step, rows):
-            self._branch_ids[step.id] = own.branch_id
-        elif any(row.branch_id == usual and row.tag for row in rows):
-            self._branch_ids[step.id] = f"{usual}={tag}"
+        tag, default_id = self._tag(step.entry), self._execution.actions.branch_id(step.entry)
+        if own_row := self._own_row(step, rows):
+            self._branch_ids[step.id] = own_row.branch_id
+        elif any(row.branch_id == default_id and row.tag for row in rows):
+            self._branch_ids[step.id] = f"{default_id}={tag}"
 
     def _label(self, step: Entry) -> str:
-        """Return the label of a step's recorded entry, since a replay may give it slightly other data."""
+        """Return the label of a step's recorded entry, since a replay may pass slightly different data."""
         return _label_of(self._execution.replay.recorded.get(step.id, step))
 
     def _tag(self, step: Entry) -> str:
@@ -188,12 +188,12 @@ class LostSteps:
         for step_id, op in self._execution.actions.completions if lost else ():
             if op == "action" and step_id in operations:
                 tag, done = self._tag(operations[step_id].entry), [row for row in lost if row.state == "done"]
-                meant = [row for row in done if row.tag == tag] or [
+                matches = [row for row in done if row.tag == tag] or [
                     r for r in done if _position(r) == step_id
                 ]
-                own = self._own_row(operations[step_id], self._rows.values())
-                if meant and not (own and own.state == "done"):  # its compensation adds one that is undone
-                    lost.remove(meant[0])
+                own_row = self._own_row(operations[step_id], self._rows.values())
+                if matches and not (own_row and own_row.state == "done"):  # its undo adds an undone row
+                    lost.remove(matches[0])
         return lost
 
     def _is_in_journal(self, row: StepRow) -> bool:
@@ -213,14 +213,14 @@ class LostSteps:
         return bool(self._lost())
 
     def describe(self) -> str:
-        """Return a sentence that names the lost steps, behind a space; "" if none is known."""
+        """Return a sentence that lists the lost steps, with a leading space, or "" if there are none."""
         lost = self._lost()
         named = [" ".join(filter(None, (row.branch_id, row.name, f"({row.state})"))) for row in lost]
         more = f", and {len(lost) - NAMED_MAX} more" if len(lost) > NAMED_MAX else ""
         return f" Its journal lacks the steps {', '.join(named[:NAMED_MAX])}{more}." if lost else ""
 
     def report(self) -> None:
-        """Flag the workflow while it has lost steps. Each later owner then asks its barriers too."""
+        """Flag the workflow while it has lost steps, so that later owners also query its barriers."""
         execution = self._execution
         if not self._rows or execution.is_terminated:
             return
@@ -253,9 +253,9 @@ class LostSteps:
             )
 
     def check_end(self, *, continues: bool = False) -> None:
-        """Raise Held if the function has ended without reaching its lost steps.
+        """Raise Held if the function ended without reaching its lost steps.
 
-        If it `continues` as new, it may yet reach those of later generations.
+        If it `continues` as new, it may still reach the lost steps of later generations.
         """
         next_generation = self._execution.claimed.get("generation", 0) + 1 if continues else inf
         generations = (step_rows.generation_of(row.branch_id) for row in self._lost())
@@ -263,7 +263,7 @@ class LostSteps:
             raise self._held_end("it would end without them")
 
     def check_rollback(self) -> None:
-        """Raise Held if a rollback would leave the work of lost steps, and undo what that relies on."""
+        """Raise Held if a rollback would keep the work of lost steps but undo what that work relies on."""
         if not self._may_end and any(row.state == "done" for row in self._lost()):
             raise self._held_end("its rollback would not undo them")
 
@@ -296,5 +296,5 @@ def _position(row: StepRow) -> str:
 
 
 def _rerun_number(row: StepRow) -> int:
-    found = _RUN_SUFFIX.search(row.branch_id)
-    return int(found[1]) if found and found[1] else 0
+    match = _RUN_SUFFIX.search(row.branch_id)
+    return int(match[1]) if match and match[1] else 0

@@ -1,6 +1,6 @@
-"""The requests of operators in a workflow's journal: to complete a step, or to rewind the workflow.
+"""Operator requests in a workflow's journal: completing a step, or rewinding the workflow.
 
-`Execution` carries them out. design/workflows.md has the design.
+`Execution` carries them out. See design/workflows.md for the design.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ class OperatorActions:
 
     def __init__(self) -> None:
         self.rewind: Entry | None = None
-        """The request for a rewind that has not ended."""
+        """The pending rewind request."""
         self.completions: dict[tuple[str, str], Entry] = {}
         """The latest request for each step id and operation."""
         self.late_children: set[str] = set()
-        """The workflows that the function came to after that request. They must not be called."""
+        """The workflows that the function reached after the rewind request. They must not be called."""
         self._earlier_runs: dict[str, list[Entry]] = {}
-        """For each step id: the last entry of each run that a rewind has made void."""
+        """The last entry of each run that a rewind voided, by step id."""
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
         """Read a whole journal. Return it with placeholders for the entries that rewinds have voided."""
@@ -52,7 +52,7 @@ class OperatorActions:
                     self.late_children.clear()
 
     def reruns(self, step_id: str) -> int:
-        """Return how often an operator has had a step run again."""
+        """Return how many times an operator has rerun a step."""
         return len(self._earlier_runs.get(step_id, ()))
 
     def earlier_runs(self, step_id: str) -> Sequence[Entry]:
@@ -60,10 +60,10 @@ class OperatorActions:
         return self._earlier_runs.get(step_id, ())
 
     def branch_id(self, step: Entry) -> str:
-        """Return the id by which a barrier knows this run of a step.
+        """Return the id that identifies this run of a step to its barrier.
 
         A rerun normally gets a new id, so that the barrier lets it through. If the previous run may still
-        take effect, the two share an id, so that at most one of them does.
+        take effect, the two share an id, so that at most one takes effect.
         """
         runs = self._earlier_runs.get(step.id)
         if runs is None:
@@ -75,7 +75,7 @@ class OperatorActions:
 
 
 def _may_still_take_effect(last: Entry) -> bool:
-    """Return whether a run has an unknown outcome, and no compensation that has blocked its late attempts."""
+    """Return whether a run has an unknown outcome and no compensation to block its late attempts."""
     return last.kind in ("begun", "failed") and not last.undo
 
 

@@ -1,7 +1,7 @@
-"""Keeps a workflow from mixing its work with that of an earlier one with the same id (ADR 0048).
+"""Prevents a workflow from mixing its work with that of an earlier workflow with the same id (ADR 0048).
 
-Once a barrier has reported an attempt with the same fingerprint and other arguments, steps are only looked
-up. Their outcomes record that attempt's digest. After a crash before that, the barrier reports it again.
+Once a barrier reports an attempt with the same fingerprint but different arguments, steps are only looked up.
+Their outcomes record that attempt's digest. If the worker crashes first, the barrier reports it again.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ WITHOUT_BARRIER: Final = ("step", "start", "run", "send")
 
 
 class Redelivery:
-    """What one execution knows of an earlier use of its workflow's id."""
+    """Tracks any earlier use of the workflow's id during one execution."""
 
     def __init__(self, gid: str, claimed: Mapping[str, Any]) -> None:
         self._gid = gid
         self._claimed = claimed
         self.earlier_digest = ""
-        """The digest of an attempt with other arguments whose work stands; "" if none is known."""
+        """The digest of a committed attempt with different arguments, or "" if none is known."""
         self._has_own_work = False
         self._is_released = False
 
@@ -46,14 +46,14 @@ class Redelivery:
                 self._is_released = True
 
     def parameters(self, step: Operation | None, op: str) -> dict[str, str]:
-        """Return the query parameters by which a barrier tells this use of the id from others."""
+        """Return the query parameters that let a barrier distinguish this use of the id from others."""
         if step and step.entry.earlier_digest and op == "action":
             return {payload_digests.PARAMETER: step.entry.earlier_digest, ACTION_DONE: "1"}
         claimed = self._claimed
-        found = {name: str(claimed[key]) for key, name in starts.FOR_BARRIERS.items() if claimed.get(key)}
+        query = {name: str(claimed[key]) for key, name in starts.FOR_BARRIERS.items() if claimed.get(key)}
         if self._is_released and op == "compensate":
-            found.pop(RESTORED_PARAMETER, None)
-        return found
+            query.pop(RESTORED_PARAMETER, None)
+        return query
 
     async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
         """Make one attempt of a step or its compensation, unless that would mix two uses. Raises Held."""
@@ -95,6 +95,6 @@ class Redelivery:
 
 
 def _is_own_work(step: Entry) -> bool:
-    """Return whether a step that has succeeded is known to write, and was not just looked up."""
+    """Return whether a successful step is known to write, and was not merely looked up."""
     writes = step.type == "transaction" or step.has_barrier or step.undo
     return bool(writes) and not step.earlier_digest

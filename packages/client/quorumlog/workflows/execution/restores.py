@@ -1,8 +1,8 @@
-"""Checks a workflow that was restored from a backup against its barriers, and holds its rollback.
+"""Checks a workflow restored from a backup against its barriers, and holds its rollback.
 
-The services' databases were not restored with the cluster, so their barriers know whether a recorded step
-still stands. Nothing knows which messages, cancels and points of no return came after the backup.
-`_protocol/holds.py` has the states.
+The services' databases were not restored with the cluster, so their barriers show whether a recorded step is
+still committed. There is no record of messages, cancels or points of no return after the backup. The states
+are defined in `_protocol/holds.py`.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ _FINDINGS: Final = {
 
 
 async def check_barriers(execution: ExecutionState, undone: Container[str]) -> None:
-    """Ask the barrier of each recorded step that has succeeded, and learn which other steps it has.
+    """Query the barrier of each successful recorded step, and discover any other steps that it records.
 
-    This has no effect. Raises Held.
+    This has no side effects. Raises Held.
     """
     replay, unchecked = execution.replay, None
-    if RESENT in execution.holds:  # its first step may name a database, and a thread needs time to get there
+    if RESENT in execution.holds:  # the first step may name a database, and a thread needs time to reach it
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_STEP_S):
                 await execution.until(lambda: bool(replay.operations) or not execution.tasks)
@@ -54,18 +54,18 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
         if not (operation.work and operation.work.look_up):
             continue
         is_done = step.kind == "done" and (step.id, "action") not in execution.actions.completions
-        if step.type == "post" and not step.has_barrier:  # asking it could repeat the effect
+        if step.type == "post" and not step.has_barrier:  # querying it could repeat the effect
             unchecked = unchecked or (step if is_done and step.undo else None)
             continue
         call = partial(_call_barrier, operation.work.look_up, operation.context or Context())
-        state = await _ask(execution, step, partial(execution.lost_steps.look_up, operation, call))
+        state = await _query(execution, step, partial(execution.lost_steps.look_up, operation, call))
         if not is_done:
             continue
         if step.id in undone:
             is_wrong = state == "done" and (step.id, "compensate") not in execution.actions.completions
         else:
             is_wrong = state == "missing" or (state == "undone" and not replay.has_rollback)
-            if state == "undone":  # so the original cluster was rolling it back too
+            if state == "undone":  # the original cluster was also rolling back
                 execution.holds.discard(ROLLBACK)
         if is_wrong:
             raise _contradiction(execution, step, state)
@@ -78,7 +78,7 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
 
 
 def check_refusal(execution: ExecutionState, step: Entry, refusal: Refusal) -> None:
-    """Raise Held if a barrier refuses a step because the original cluster has undone it."""
+    """Raise Held if a barrier refuses a step because the original cluster undid it."""
     if step.type in ("transaction", "post") and refusal.is_compensated:
         check_rollback(execution, f"{describe_step(step)}, {_FINDINGS['undone']}, and so is refused")
 
@@ -90,8 +90,8 @@ def check_rollback(execution: ExecutionState, reason: str) -> None:
         raise held_rollback(execution.gid, f"The reason for the rollback: {reason}")
 
 
-async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
-    """Return what a barrier knows of a step. Failures are retried, like those of the step itself."""
+async def _query(execution: ExecutionState, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
+    """Return a step's state according to its barrier. Failures are retried like the step's own."""
     for failures in count(1):
         try:
             await look_up()
@@ -113,14 +113,14 @@ async def _ask(execution: ExecutionState, step: Entry, look_up: Callable[[], Awa
 
 
 async def _call_barrier(look_up: Callable[[], Awaitable[object]], context: Context) -> None:
-    """Make one look-up in a task of its own, since a call in a thread would swallow a cancellation."""
+    """Run one lookup in a separate task, since a call in a thread would swallow a cancellation."""
 
     async def call() -> None:
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):
             await look_up()
 
     task = start_task(call(), context.copy())
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log it
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # otherwise asyncio logs it
     try:
         await asyncio.wait([task])
     finally:
@@ -135,8 +135,8 @@ def held_as_resent(execution: ExecutionState) -> Held:
 def _contradiction(execution: ExecutionState, step: Entry, state: _State) -> Held:
     """Return the error for a barrier that contradicts the journal.
 
-    It suggests a rollback only for a step that was undone. Otherwise a rollback would compensate a step that
-    its database lacks, or skip a compensation that it has lost.
+    The message suggests a rollback only if the step was undone. Otherwise a rollback would compensate a step
+    that is missing from its database, or skip a compensation that the database lost.
     """
     end = tx_command("rollback" if state == "undone" else "stop", execution.gid, options="--reason TEXT")
     return Held(

@@ -19,7 +19,7 @@ CancelChild: TypeAlias = Callable[[str], Coroutine[Any, Any, Ended]]
 
 
 class Rollback:
-    """Compensates the steps of an execution, once none of them runs any more."""
+    """Compensates an execution's steps after all of them have stopped running."""
 
     def __init__(
         self, execution: ExecutionState, start: Callable[[Attempts], None], running: Container[str]
@@ -30,7 +30,7 @@ class Rollback:
         self._running = running
 
     async def run(self, cancel_child: CancelChild) -> None:
-        """Roll the children back, compensate the steps, and report what the journal does not show of that."""
+        """Roll back the children, compensate the steps, and report effects that the journal does not show."""
         execution = self._execution
         children = [*execution.children.ids]
         ended = await execution.unless_over(asyncio.gather(*map(cancel_child, children)))
@@ -39,7 +39,7 @@ class Rollback:
         without_result = {gid for gid, end in ends.items() if end.is_rolled_back or end.is_missing}
         for operation, data, is_done in self.compensations():
             if not is_done and self._only_awaited(operation, without_result):
-                continue  # the child has never begun, or its own compensations have run
+                continue  # the child never started, or already ran its own compensations
             late = None if is_done else await self._late_result(operation, succeeded)
             await self.compensate(operation, late or data, is_done=is_done or late is not None)
         if any(end.is_stopped for end in (*ended, *execution.children.cancelled)):
@@ -52,9 +52,9 @@ class Rollback:
         )
 
     def _may_have_run_unrecorded(self) -> bool:
-        """Return whether any worker may have begun a step that has no entry: only its end is recorded.
+        """Return whether any worker may have started a step that is recorded only on completion.
 
-        Behind a patch, older code may have begun such a step in place of the one that this code asks for.
+        Behind a patch, older code may have started such a step instead of the one that this code requests.
         """
         execution = self._execution
         is_resumed = execution.claimed["claim"] > 1
@@ -66,12 +66,12 @@ class Rollback:
         )
 
     def compensations(self) -> list[tuple[Operation, str, bool]]:
-        """Return the steps to compensate, in order, each with its result and whether it has succeeded.
+        """Return the steps to compensate, in order, each with its result and whether it succeeded.
 
-        A step that has begun and has no outcome may have had its effect at any time, so it comes first.
+        A step that started but has no outcome may have taken effect at any time, so it comes first.
         """
         execution = self._execution
-        found = []
+        steps = []
         for number, operation in enumerate(execution.replay.operations.values()):
             position, outcome = execution.replay.outcomes.get(operation.id, (inf, None))
             is_unsure = outcome is None or outcome.kind == "failed"
@@ -88,7 +88,7 @@ class Rollback:
                 continue
             recorded = execution.replay.recorded.get(operation.id, operation.entry)
             if operation.entry.undo:
-                found.append(
+                steps.append(
                     ((position, number), operation, outcome.data if outcome and is_done else "null", is_done)
                 )
             elif recorded.undo:
@@ -96,23 +96,23 @@ class Rollback:
                     f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it"
                     " has none. A worker with the old code can roll it back"
                 )
-        return [each[1:] for each in sorted(found, key=lambda each: each[0], reverse=True)]
+        return [each[1:] for each in sorted(steps, key=lambda each: each[0], reverse=True)]
 
     def _only_awaited(self, step: Operation, children: set[str]) -> bool:
         """Return whether a step did nothing but wait for one of these children, as `child.run` does.
 
-        That includes a `child.run` that has not got as far as naming its child.
+        This includes a `child.run` that stopped before naming its child.
         """
-        own, function = self._execution.children.of_step(step.id), step.function
+        step_children, function = self._execution.children.of_step(step.id), step.function
         method = workflow_method(function) if function else None
         if method == "run" and not self._execution.children.has_run_any(step.entry):
             return True
-        return bool(own) and own <= children and method in ("run", "result")
+        return bool(step_children) and step_children <= children and method in ("run", "result")
 
     async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
-        """Run an unfinished step again if all its children have succeeded, and return its result.
+        """Run an unfinished step again if all its children succeeded, and return its result.
 
-        Without the result, the compensation would take the children for rolled back.
+        Without the result, the compensation would assume that the children were rolled back.
         """
         execution = self._execution
         assert operation.work is not None
@@ -127,17 +127,17 @@ class Rollback:
         return attempts.outcome.data if attempts.outcome and attempts.outcome.kind == "done" else None
 
     def check(self, operation: Operation, data: str, *, is_done: bool) -> None:
-        """Raise Halted if the undo of a step must not be called."""
+        """Raise Halted if a step's undo must not be called."""
         self._execution.comparison.check_compensation(operation.entry)
         self._execution.unusable_results.check_undo(operation, data, is_done=is_done)
 
     async def compensate(self, operation: Operation, data: str, *, is_done: bool) -> None:
-        """Run the undo of one step until it is stored as done. `data` is the step's result, as JSON."""
+        """Run a step's undo until its completion is stored. `data` is the step's result as JSON."""
         execution = self._execution
         operations = execution.replay.operations.values()
         moved = (each for each in operations if each.twin and each.twin.id == operation.id)
-        asked = next(moved, operation) if operation.twin else operation
-        work = asked.work
+        requested = next(moved, operation) if operation.twin else operation
+        work = requested.work
         assert work is not None
         undo = work.undo
         assert undo is not None

@@ -33,10 +33,10 @@ from .redeliveries import Redelivery
 Result = TypeVar("Result")
 
 DATA_BYTES_MAX: Final = 400_000
-"""The limit of one result. The coordinator accepts requests of 1 MiB, and escaping may double it."""
+"""The size limit of one result. The coordinator accepts 1 MiB requests, and escaping may double the size."""
 ALL_DATA_BYTES_MAX: Final = 6 << 20
 STALL_S: Final = 10.0
-"""A replay that waits this long for its function needs attention. It goes on waiting."""
+"""A replay that waits this long for its function is flagged for attention, but keeps waiting."""
 
 _OVERDUE: Final = (
     "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
@@ -45,14 +45,14 @@ _OVERDUE: Final = (
 
 
 class Environment(Protocol):
-    """The side effects besides the journal: the clock, threads and other services. Tests have their own."""
+    """The interface to side effects other than the journal: clock, threads and services. Tests replace it."""
 
     def unix_ms(self) -> int: ...
 
     async def call(self, function: Callable[[], Any]) -> Any:
         """Call a function that may block or return a coroutine, and return its result.
 
-        A function that blocks cannot be cancelled. Its result is then returned all the same.
+        A blocking function cannot be cancelled, so its result is returned even after a cancellation.
         """
 
     async def listen(self, thread: Future[Result]) -> Result:
@@ -64,13 +64,13 @@ class Environment(Protocol):
         """Call a participant once, without retries."""
 
     def stop_steps(self) -> None:
-        """Start none of the functions that wait for a thread."""
+        """Prevent the functions that are queued for a thread from starting."""
 
     async def close(self) -> None: ...
 
 
 class Rewind(BaseException):
-    """Interrupts an execution, wherever it waits for its function or for its end."""
+    """Interrupts an execution that is waiting for its function or for the workflow to end."""
 
 
 class ExecutionState:
@@ -87,7 +87,7 @@ class ExecutionState:
         self.gid = gid
         self.claimed = claimed
         self.payload_digest: str = claimed.get(payload_digests.FIELD, "")
-        """Identifies the request that started it, for barriers. "" if it was stored without one."""
+        """The digest of the start request, for barriers, or "" if the workflow was stored without one."""
         self.environment = environment
         self.loop = asyncio.get_running_loop()
         self.began_s = self.loop.time()
@@ -98,11 +98,10 @@ class ExecutionState:
         self.redelivery = Redelivery(gid, claimed)
         self.lost_steps = LostSteps(proxy(self), claimed.get(step_rows.LIST_FIELD, 0))
         self.holds: set[str] = {*claimed.get("holds", ())}
-        """What it must wait for after a restore from a backup."""
+        """The holds that the workflow must wait for after a restore from a backup."""
         self.cluster: Cluster = None
-        """Identifies the cluster. Only a workflow with the same one can be its child."""
+        """The workflow's cluster. Only workflows in the same cluster can be its children."""
         self.function: Callable[..., Any] | None = None
-        """The workflow's function."""
         self.arguments: Sequence[object] = ()
         """The arguments with which the function was called."""
         self.unusable_results = UnusableResults(gid)
@@ -110,25 +109,25 @@ class ExecutionState:
         """The tasks of the function and of its branches."""
         self.activity = TaskActivity(self.tasks)
         self.awaited_children = 0
-        """How many workflows its function is waiting for outside steps."""
+        """The number of workflows that the function is awaiting outside steps."""
         self.children = Children(proxy(self))
         self.overdue: dict[asyncio.Task[Any], str] = {}
-        """The attempts that have timed out but not ended, each with the name of its step."""
+        """The timed-out attempts that are still running, each with its step's name."""
         self.lock: Lock | None = None
         self.hides_values = False
-        """Whether to keep the messages of exceptions out of the reason why it needs attention."""
+        """Whether to omit exception messages from the reason for attention."""
         self.may_suspend = True
         """False once the function has done something that a replay could not repeat."""
         self.definition: Definition | None = None
         self.replay_risk: str | None = None
-        """Why a replay may not behave like this execution, although nothing rules it out; None if it will."""
+        """The reason why a replay might not behave like this execution, or None if it is known to."""
         self.is_suspending = False
-        """Whether it has asked to be suspended, and that has not been declined."""
+        """Whether a suspension was requested and has not been declined."""
         self.is_stopping = False
         self.has_ended = False
-        """Whether the function has ended, or gets no further step because of a cancel or a rewind."""
+        """Whether the function has finished, or can run no more steps because of a cancel or a rewind."""
         self.is_draining = False
-        """Whether it waits for its steps before it ends. They then wait for no other workflow."""
+        """Whether the execution is letting its steps finish. They then stop awaiting other workflows."""
         self._is_open = False
         self._must_rewind = False
         self._halted: Exception | None = None
@@ -139,7 +138,7 @@ class ExecutionState:
 
     @property
     def is_terminated(self) -> bool:
-        """Whether the function gets no further result."""
+        """Whether the function will receive no further results."""
         return self.journal.is_closed or self._halted is not None
 
     def halt(self, error: Halted) -> None:
@@ -149,12 +148,12 @@ class ExecutionState:
         self.progressed()
 
     def fail(self, error: Halted) -> NoReturn:
-        """Halt the workflow from within its function, which must not be able to catch the reason."""
+        """Halt the workflow from within its function, which must not be able to catch the error."""
         self.halt(error)
         raise Gone
 
     def _for_operators(self, text: str) -> str:
-        """Truncate an error's text if values are hidden. They follow its first colon."""
+        """If values are hidden, truncate an error message at its first colon, where the values start."""
         summary = text.partition(":")[0]
         return summary if self.hides_values and summary != "nondeterminism" else text
 
@@ -166,38 +165,38 @@ class ExecutionState:
         )
 
     async def record_attempt(self, operation: Operation, number: int) -> None:
-        """Store that another attempt of a step begins. Raises Gone."""
+        """Record the start of another attempt of a step. Raises Gone."""
         self.append(Entry("attempt", operation.id, attempts=number))
         await self.until(lambda: operation.attempts == number, unless_halted=False)
 
     def withdraw_attempt(self, operation: Operation, number: int) -> None:
-        """Store that a recorded attempt is not made after all, so that it does not count against a limit."""
+        """Withdraw a recorded attempt that was never made, so that it does not count against the limit."""
         if operation.work is not None and operation.work.retry.attempts is not None:
             self.append(Entry("attempt", operation.id, attempts=number - 1))
 
-    def encode(self, value: Any, what: str, annotation: Any) -> str:
-        """Return a result in its stored form. Raises Halted if it has none, or is too large."""
+    def encode(self, value: Any, subject: str, annotation: Any) -> str:
+        """Return a result in its stored form. Raises Halted if it is not storable or too large."""
         try:
-            data = to_stored(value, what, annotation)
+            data = to_stored(value, subject, annotation)
         except NotStorable as error:
             raise Halted(str(error)) from None
         if not self.reserve_space(data):
             raise Halted(
-                f"{what} has {len(data)} bytes as JSON. One may have {DATA_BYTES_MAX}, and all together"
+                f"{subject} has {len(data)} bytes as JSON. One may have {DATA_BYTES_MAX}, and all together"
                 f" {ALL_DATA_BYTES_MAX}. Store it elsewhere, and return a reference"
             )
         return data
 
     def reserve_space(self, data: str) -> bool:
-        """Return whether the journal has room for a result, and count it then."""
-        has_room = len(data) <= DATA_BYTES_MAX and self._bytes + len(data) <= ALL_DATA_BYTES_MAX
-        self._bytes += len(data) if has_room else 0
-        return has_room
+        """Reserve journal space for a result, and return whether there was enough."""
+        fits = len(data) <= DATA_BYTES_MAX and self._bytes + len(data) <= ALL_DATA_BYTES_MAX
+        self._bytes += len(data) if fits else 0
+        return fits
 
     def operator_result(self, operation: Operation, op: str) -> str | None:
-        """Return the result with which an operator has completed a step, as JSON; None if none has.
+        """Return the JSON result with which an operator completed a step, or None.
 
-        One that the function could not use needs attention instead. As an outcome, it would be final.
+        A result that the function could not use is flagged for attention instead, since outcomes are final.
         """
         request = self.actions.completions.get((operation.id, op))
         if request is None or operation.work is None:
@@ -217,7 +216,7 @@ class ExecutionState:
             return None
 
     def branch_id(self, step: Entry) -> str:
-        """Return the id by which a barrier knows a step. Its compensation may be that of its twin."""
+        """Return the id that identifies a step to its barrier. A reordered step uses its twin's id."""
         operation = self.replay.operations.get(step.id)
         return self.actions.branch_id((operation and operation.twin) or step)
 
@@ -234,7 +233,7 @@ class ExecutionState:
                 waiter.set_result(None)
 
     async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None:
-        """Wait for a condition. Raises Gone once the claim is over, and the error that halts the workflow."""
+        """Wait for a condition. Raises Gone once the claim ends, or the error that halts the workflow."""
         while True:
             if self.journal.is_closed:
                 raise Gone
@@ -252,29 +251,29 @@ class ExecutionState:
                 del self._waiters[waiter]
 
     async def unless_over(self, work: asyncio.Future[Result]) -> Result:
-        """Return the result of some work, or cancel it and raise as `until` does."""
+        """Return the result of `work`, or cancel it and raise like `until`."""
         work.add_done_callback(lambda _: self.progressed())
         try:
             await self.until(work.done)
             return work.result()
         finally:
             work.cancel()
-            work.add_done_callback(lambda _: work.cancelled() or work.exception())  # or asyncio would log it
+            work.add_done_callback(lambda _: work.cancelled() or work.exception())  # avoid asyncio's warning
 
     def note_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
-        """Keep an attempt that has timed out, until it has ended."""
+        """Track a timed-out attempt until it finishes."""
 
         def forget(_: object) -> None:
             del self.overdue[attempt]
             if not attempt.cancelled():
-                attempt.exception()  # its step has counted it as failed already
+                attempt.exception()  # the step already counted it as failed
             self.progressed()
 
         self.overdue[attempt] = name
         attempt.add_done_callback(forget)
 
     async def wait_for_overdue(self) -> None:
-        """Wait for the threads of attempts that have timed out. They could overtake their compensation."""
+        """Wait for the threads of timed-out attempts, which could otherwise overtake their compensations."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STALL_S):
                 await self.until(lambda: not self.overdue)
@@ -292,11 +291,11 @@ class Caller(Protocol):
 
     @property
     def is_undo(self) -> bool:
-        """Whether this is a compensation. The rollback must not cancel a workflow that one awaits."""
+        """Whether this is a compensation. A rollback must not cancel workflows that a compensation awaits."""
 
     @property
     def can_call(self) -> bool:
-        """Whether a call from the running event loop is its own. A task of a step may outlive that."""
+        """Whether calls from the running event loop belong to this caller. A step's task may outlive it."""
 
     def note_child(self, gid: str) -> Entry:
         """Return the entry that records the wait for a workflow, with its place in the function."""

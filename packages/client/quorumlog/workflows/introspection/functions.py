@@ -20,7 +20,7 @@ def globals_of(function: object) -> dict[str, Any]:
 
 
 def closure_of(function: Any) -> Iterator[tuple[str, Any, CellType]]:
-    """Yield the name, the value and the cell of each variable in a closure that has a value."""
+    """Yield the name, value and cell of each bound variable in a closure."""
     for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
         try:
             value = cell.cell_contents
@@ -37,14 +37,14 @@ def positional_defaults(function: Any) -> Iterator[tuple[str, Any]]:
 
 
 def bound_to(function: Any) -> Sequence[Any]:
-    """Return what a callable, or a cell of its closure, gives it access to."""
+    """Return the objects that a callable or a closure cell gives access to."""
     if isinstance(function, FunctionType):
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         return [*(function.__closure__ or ()), *defaults]
     if isinstance(function, partial):
         return [function.func, *function.args, *function.keywords.values()]
     if isinstance(function, CellType):
-        with suppress(ValueError):  # an empty one
+        with suppress(ValueError):  # the cell is empty
             return [function.cell_contents]
         return []
     return [function.__self__, getattr(function, "__func__", None)]
@@ -57,13 +57,13 @@ def names_in(function: Any) -> tuple[str, ...]:
 
 
 def uses_only_literals(function: FunctionType) -> bool:
-    """Return whether a function is like `lambda: ["mail"]`, which can read and change nothing."""
+    """Return whether a function is like `lambda: ["mail"]`, which cannot read or change any state."""
     code = function.__code__
     return not (code.co_names or code.co_freevars or code.co_argcount)
 
 
 def literals_in(function: object) -> frozenset[str]:
-    """Return the strings and numbers that are written out in a function."""
+    """Return the string and integer literals in a function."""
     return _literals(getattr(unwrap(function), "__code__", None))
 
 

@@ -1,8 +1,8 @@
-"""Recognizes the process in which a development server only runs its reloader.
+"""Detects the process in which a development server runs only its reloader.
 
-The reloaders of Flask and Django import the program, and then run it again in a child process, which they
-restart after each edit. A worker in the first process would go on running workflows with the old code. When
-that worker starts, nothing tells yet what its process will become, so this is checked periodically.
+The Flask and Django reloaders import the program and then rerun it in a child process, which they restart
+after each edit. A worker in the parent process would keep running workflows with the old code. The role of
+the process is not yet known when the worker starts, so it is checked periodically.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ _MODULES: Final = ("werkzeug._reloader", "django.utils.autoreload")
 
 
 async def until_reloader_runs() -> None:
-    """Return once this process has become a reloader. Most never do."""
+    """Return once this process has become a reloader. In most processes, this never returns."""
     while not (_may_be_reloader() and _is_in_reloader()):  # noqa: ASYNC110
         await asyncio.sleep(CHECK_INTERVAL_S)
 
 
 def _may_be_reloader() -> bool:
-    """Return whether this is a development server that no reloader has started. Others are not inspected."""
+    """Return whether this is a development server not started by a reloader. Only those are inspected."""
     if "werkzeug._reloader" in sys.modules and "WERKZEUG_SERVER_FD" in os.environ:
         return os.environ.get("WERKZEUG_RUN_MAIN") != "true"
     return "django.core.management.commands.runserver" in sys.modules and os.environ.get("RUN_MAIN") != "true"

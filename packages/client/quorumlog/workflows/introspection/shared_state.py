@@ -1,6 +1,6 @@
-"""Tells a workflow's own objects from shared state, which outlives it and is not created again by a replay.
+"""Distinguishes a workflow's own objects from shared state, which outlives it and is not recreated on replay.
 
-State is shared if a function's global variables or its closure lead to it, as in `app.seats`.
+State is shared if it is reachable from a function's globals or closure, as in `app.seats`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, Final
 from .functions import closure_of, globals_of, unwrap
 
 VISITS_MAX: Final = 100_000
-"""Objects that one search looks at, nearest first, and data before code. It blocks the event loop."""
+"""The most objects visited by one search, nearest first and data before code. It blocks the event loop."""
 ATTRIBUTE_LEVELS: Final = 3
 """How many attributes `SharedObjects.widen` follows, as from a global to `app.shop.catalog.items`."""
 
@@ -27,31 +27,31 @@ _FRAMES: Final = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
 _HOLDING_LOCALS: Final = frozenset(
     ("quorumlog", "asyncio", "_asyncio", "uvloop", "logging", "unittest", "sqlalchemy")
 )
-"""The objects of these packages refer to a workflow's own: in tasks, log records, mocks or sessions."""
+"""Packages whose objects reference a workflow's own objects, in tasks, log records, mocks or sessions."""
 _INSTALLED: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
 def package_of(module: object) -> str:
-    """Return the top-level package in the name of a module."""
+    """Return the top-level package of a module name."""
     return str(module).partition(".")[0]
 
 
 def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> dict[int, str]:
-    """Return by their ids the objects of the program that are quick to find, each with its variable's name.
+    """Map the ids of the program's easily found objects to their variable names.
 
-    Those are the globals of the two functions, the workflow's closure, and the closures of functions in that.
+    This covers both functions' globals, the workflow's closure, and the closures of functions inside it.
     """
-    found: dict[int, str] = {}
+    names: dict[int, str] = {}
     for variables in (globals_of(step).copy(), globals_of(workflow).copy()):
-        found.update(zip(map(id, variables.values()), variables, strict=True))
+        names.update(zip(map(id, variables.values()), variables, strict=True))
     functions = [unwrap(workflow)]
     for function in functions:
         for name, value, cell in closure_of(function):
-            if id(cell) not in found:
-                found[id(cell)] = name
-                found.setdefault(id(value), name)
+            if id(cell) not in names:
+                names[id(cell)] = name
+                names.setdefault(id(value), name)
                 functions += [value] if type(value) is FunctionType else []
-    return found
+    return names
 
 
 class SharedObjects:
@@ -65,17 +65,17 @@ class SharedObjects:
         """The ids of some shared objects."""
 
     def widen(self) -> None:
-        """Add the attributes of those objects, as in `app.catalog`."""
+        """Add the attributes of the shared objects, as in `app.catalog`."""
         workflow = unwrap(self._workflow)
         level = [
             getattr(workflow, "__self__", None),
-            *(each for one in self._modules for each in one.values()),
+            *(each for module in self._modules for each in module.values()),
         ]
         level += gc.get_referents(*getattr(workflow, "__closure__", None) or ())
         for _ in range(ATTRIBUTE_LEVELS):
             self.shared_ids.update(map(id, level))
-            found = {id(each): each for value in level for each in self._attributes_of(value)}
-            level = [found[key] for key in found.keys() - self.shared_ids]
+            attributes = {id(each): each for value in level for each in self._attributes_of(value)}
+            level = [attributes[key] for key in attributes.keys() - self.shared_ids]
         self.shared_ids.update(map(id, level))
 
     def _attributes_of(self, value: object) -> Iterable[object]:
@@ -91,48 +91,48 @@ class SharedObjects:
 
 
 def other_roots() -> list[object]:
-    """Return where else shared state may be: in context variables, or in any module of the application."""
+    """Return other possible roots of shared state: context variables and all application modules."""
     modules = (each for name, each in sys.modules.copy().items() if not _is_installed(name))
     return [*copy_context().values(), *modules]
 
 
-def is_library(module: object, own: Collection[str]) -> bool:
-    """Return whether a module is installed, and in none of the application's `own` packages."""
-    return package_of(module) not in own and _is_installed(str(module))
+def is_library(module: object, own_packages: Collection[str]) -> bool:
+    """Return whether a module is installed and not in one of the application's `own_packages`."""
+    return package_of(module) not in own_packages and _is_installed(str(module))
 
 
 def shared_among(
     ids: Iterable[int], workflows: Iterable[object], steps: Iterable[object], visits_max: int = VISITS_MAX
 ) -> set[int]:
-    """Return the ids of those objects that are shared state. This is too slow to do for every step.
+    """Return the subset of `ids` that belongs to shared state. This is too slow to run for every step.
 
-    Of a step, only the module counts, since its closure has the workflow's local variables.
+    Only a step's module is searched, since its closure holds the workflow's local variables.
     """
     modules = [*map(globals_of, (*workflows, *steps))]
-    own = {package_of(each.get("__name__")) for each in modules}
+    own_packages = {package_of(each.get("__name__")) for each in modules}
     wanted, visited = set(ids), set[int]()
-    data, code = deque[object]((*workflows, *modules)), deque[object]()  # code leads everywhere, so it waits
+    data, code = deque[object]((*workflows, *modules)), deque[object]()  # code is searched last
     missing = set(wanted)
     while missing and (data or code) and len(visited) < visits_max:
         value = data.popleft() if data else code.popleft()
         if id(value) not in visited:
             visited.add(id(value))
-            referents = _referents(value, own)
+            referents = _referents(value, own_packages)
             missing.difference_update(map(id, referents))
             for each in filter(gc.is_tracked, referents):
                 (code if issubclass(type(each), _CODE) else data).append(each)
     return wanted - missing
 
 
-def _referents(value: object, own: set[str]) -> list[object]:
-    """Return what an object refers to, apart from local variables and the code of other projects."""
+def _referents(value: object, own_packages: set[str]) -> list[object]:
+    """Return the objects that `value` references, except local variables and third-party code."""
     kind: Any = type(value)
     if not issubclass(kind, _CODE):
         return [] if _holds_locals(kind) else gc.get_referents(value)
     module = (
         vars(value).get("__name__") if issubclass(kind, ModuleType) else getattr(value, "__module__", None)
     )
-    return [] if is_library(module, own) else gc.get_referents(value)
+    return [] if is_library(module, own_packages) else gc.get_referents(value)
 
 
 @lru_cache(maxsize=4_096)

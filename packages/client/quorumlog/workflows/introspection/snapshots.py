@@ -1,7 +1,7 @@
-"""Records the contents of the objects that a step gets, to notice changes and to restore them for its undo.
+"""Records the contents of the objects passed to a step, to detect changes and to restore them for its undo.
 
-An argument may have many thousands of objects. So those of one class are read together, by built-in
-functions alone.
+An argument may contain many thousands of objects, so objects of the same class are read together, using only
+built-in functions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .shared_state import SharedObjects, is_library, package_of
 SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
 SMALL_PARTS_MAX: Final = 1_000
-"""If a snapshot has more items and attributes, it pays to look further for shared state to leave out."""
+"""Above this many items and attributes, it is worth searching harder for shared state to exclude."""
 
 _CONSTANT: Final = (
     *(str, bytes, Number, date, time, timedelta, tzinfo, UUID, Enum, PurePath, range, frozenset),
@@ -37,7 +37,7 @@ _CONSTANT: Final = (
 )
 _CONTAINERS: Final = (list, dict, set, deque, bytearray, tuple)
 _NEUTRAL_BASES: Final = frozenset(("builtins", "abc", "typing", "collections", "types"))
-"""The packages whose classes keep no state of their own that changes when they are used."""
+"""Packages whose classes have no internal state that changes with use."""
 _FIELDS_SET: Final = "__pydantic_fields_set__"
 _ORM_STATE: Final = "_sa_instance_state"
 _UNSET: Final = object()
@@ -56,7 +56,7 @@ class _Items:
         return [*map(self._holder, objects)] if self._holder else objects
 
     def read(self, objects: Sequence[Any]) -> list[Any]:
-        """Return a record of the contents of all objects: here their sizes, and then their items."""
+        """Return a record of all objects' contents: in this class, their sizes followed by their items."""
         holders = self._holders(objects)
         items = gc.get_referents(*holders) if type(holders[0]) is set else chain.from_iterable(holders)
         return [*chain(map(len, holders), items)]
@@ -129,20 +129,20 @@ class _Slot(_Items):
 
 _ATTRIBUTES: Final = _Entries(attrgetter("__dict__"))
 _ASSIGNED_FIELDS: Final = _Items(attrgetter(_FIELDS_SET))
-"""The assigned fields of a pydantic model. They only need restoring: they change with its attributes."""
+"""The assigned fields of a pydantic model. They change with its attributes, so they are only restored."""
 _IDENTITY: Final = _Items(lambda row: [getattr(row, _ORM_STATE).has_identity])
 """Whether SQLAlchemy has stored an object."""
 
 
 class _Group(NamedTuple):
-    """The recorded contents of some objects of one class, as one accessor reads them."""
+    """The contents of objects of one class, as recorded by one accessor."""
 
     accessor: _Items
     objects: Sequence[Any]
     record: list[Any]
 
     def contents(self) -> Iterator[tuple[Any, dict[Any, Any]]]:
-        """Yield each object with what it contained."""
+        """Yield each object with its recorded contents."""
         return zip(self.objects, self.accessor.split(self.record, len(self.objects)), strict=True)
 
     def changed(self) -> Iterator[object]:
@@ -162,10 +162,10 @@ class _Group(NamedTuple):
 
 
 class Snapshot:
-    """The contents of some values at one time, and of all that they contain, apart from shared state.
+    """A recursive point-in-time record of the contents of some values, excluding shared state.
 
-    It records *data*: containers, dataclasses and pydantic models. A deep one also records the objects of an
-    ORM and of the application's own classes, and what functions are bound to.
+    A snapshot records *data*: containers, dataclasses and pydantic models. A deep snapshot also records ORM
+    objects, instances of the application's own classes, and the values bound to functions.
     """
 
     def __init__(
@@ -175,7 +175,7 @@ class Snapshot:
         self._shared_objects, self._is_deep = shared_objects, is_deep
         self._groups: list[_Group] = []
         self.unrecorded: dict[int, object] = {}
-        """The other objects that it has met, such as clients, by their ids. They may change unnoticed."""
+        """Other objects encountered, such as clients, by id. Changes to them are not detected."""
         if not self._record(SMALL_PARTS_MAX):
             shared_objects.widen()
             self._record(None)
@@ -185,9 +185,9 @@ class Snapshot:
         self._groups, self.unrecorded = [], {}
         level, seen, parts = [*_by_class(self.values)], {*self._shared_objects.shared_ids}, 0
         while level:
-            following = []
-            for kind, found in level:
-                role, objects = _role(kind, self._shared_objects.packages), _without(seen, found)
+            next_level = []
+            for kind, candidates in level:
+                role, objects = _role(kind, self._shared_objects.packages), _without(seen, candidates)
                 if role == "opaque" or not (role == "data" or self._is_deep):
                     self.unrecorded.update(zip(map(id, objects), objects, strict=True))
                     continue
@@ -196,13 +196,13 @@ class Snapshot:
                     if parts > parts_max:
                         return False
                 if inner := self._read(kind, objects):
-                    seen.update(map(id, objects))  # the others cannot be part of a cycle
-                    following += inner
-            level = following
+                    seen.update(map(id, objects))  # leaves cannot be part of a cycle
+                    next_level += inner
+            level = next_level
         return True
 
     def _read(self, kind: type, objects: Sequence[Any]) -> list[_OfClass]:
-        """Record objects of one class. Return what they contain, apart from constants."""
+        """Record objects of one class, and return their non-constant contents."""
         inner: list[_OfClass] = []
         for accessor in _accessors(kind) if objects else ():
             if accessor is not _ASSIGNED_FIELDS:
@@ -213,28 +213,28 @@ class Snapshot:
         return inner
 
     def changed(self) -> dict[int, object]:
-        """Return the objects that have changed, by their ids."""
+        """Return the objects that have changed, by id."""
         return {id(value): value for group in self._groups for value in group.changed()}
 
     def with_containers(self, ids: Iterable[int]) -> set[int]:
-        """Return these ids, and those of the objects that contained them, also indirectly."""
-        containers, pending, found = defaultdict(list), [*ids], set()
+        """Return `ids` plus the ids of all objects that directly or indirectly contained them."""
+        containers, pending, result = defaultdict(list), [*ids], set()
         for key, parts in self._parts().items():
             for part in parts:
                 containers[part].append(key)
         while pending:
-            found.add(key := pending.pop())
+            result.add(key := pending.pop())
             pending += containers.pop(key, ())
-        return found
+        return result
 
     def reached_through(self, ids: Collection[int]) -> set[int]:
-        """Return those of the ids to which the values led without passing any other object."""
-        parts, pending, found = self._parts(), [*map(id, self.values)], set()
+        """Return the subset of `ids` that was reachable from the values via objects in `ids` alone."""
+        parts, pending, reached = self._parts(), [*map(id, self.values)], set()
         while pending:
-            if (key := pending.pop()) in ids and key not in found:
-                found.add(key)
+            if (key := pending.pop()) in ids and key not in reached:
+                reached.add(key)
                 pending += parts[key]
-        return found
+        return reached
 
     def _parts(self) -> dict[int, list[int]]:
         parts = defaultdict[int, list[int]](list)
@@ -244,7 +244,7 @@ class Snapshot:
         return parts
 
     def restore(self, shared_among: Callable[[set[int]], set[int]]) -> Sequence[Any]:
-        """Return the values, with a copy in place of each object that has changed and is not shared state."""
+        """Return the values, replacing each changed object that is not shared state with a restored copy."""
         if not (changed := self.changed()):
             return self.values
         stale = self.with_containers(changed)
@@ -269,41 +269,41 @@ class Snapshot:
 
 
 def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
-    """Return True if a call plainly reaches nothing that a snapshot would record."""
+    """Return True if a call obviously reaches nothing that a snapshot would record."""
     return isinstance(function, FunctionType) and SCALARS.issuperset(
         map(type, (*bound_to(function), *arguments))
     )
 
 
 def _without(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:
-    """Return the objects that have none of these ids, each once."""
-    own = {*map(id, objects)}
-    if len(own) == len(objects) and own.isdisjoint(ids):
+    """Return the distinct objects whose ids are not in `ids`."""
+    object_ids = {*map(id, objects)}
+    if len(object_ids) == len(objects) and object_ids.isdisjoint(ids):
         return objects
     return [*{id(each): each for each in objects if id(each) not in ids}.values()]
 
 
 def _have_all_fields(kind: Any, models: Sequence[Any]) -> bool:
-    """Return whether models were given all their fields, so that no assignment adds to those."""
+    """Return whether all fields of the models are set, so that no assignment can add another."""
     sizes = {*map(len, map(attrgetter(_FIELDS_SET), models))}
     return sizes == {len(kind.model_fields)} and kind.model_config.get("extra") != "allow"
 
 
 def are_equal(first: object, second: object) -> bool:
-    """Compare two containers. Python compares only those of their items that are not the same object."""
+    """Compare two containers. Python skips the items that are identical objects."""
     try:
         return first == second
-    except Exception:  # an item was replaced by one that has no plain equality, such as an array
+    except Exception:  # a new item does not support plain equality, e.g. an array
         return False
 
 
 def _only_loaded(value: object, names: Iterable[str]) -> Iterator[str]:
-    """Yield those of the added or removed attributes that a `cached_property` or an ORM manages."""
+    """Yield the added or removed attributes that are managed by a `cached_property` or an ORM."""
     state = vars(value).get(_ORM_STATE)
     for name in names:
         attribute = getattr_static(type(value), name, None)
         if state is not None and hasattr(attribute, "__set__"):
-            if name not in state.committed_state:  # which has what was assigned and not yet flushed
+            if name not in state.committed_state:  # this holds unflushed assignments
                 yield name
         elif hasattr(attribute, "__get__") and not (callable(attribute) or hasattr(attribute, "fset")):
             yield name
@@ -334,16 +334,16 @@ def _is_data(kind: type) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def _role(kind: type, own: frozenset[str]) -> Literal["data", "object", "opaque"]:
-    """Return how a class is recorded. What a library implements is opaque, since using it may change it."""
+def _role(kind: type, packages: frozenset[str]) -> Literal["data", "object", "opaque"]:
+    """Return how a class is recorded. Library classes are opaque, since merely using them may mutate them."""
     modules = [base.__module__ for base in kind.__mro__]
     if hasattr(kind, "_sa_class_manager") or "django.db.models.base" in modules[1:]:
         return "object"
     if _is_data(kind):
         return "data"
-    is_own = all(package_of(each) in _NEUTRAL_BASES or not is_library(each, own) for each in modules)
+    is_local = all(package_of(each) in _NEUTRAL_BASES or not is_library(each, packages) for each in modules)
     has_python_class = kind.__module__ != "builtins"
-    return "object" if (is_own and has_python_class) or issubclass(kind, CALLABLES) else "opaque"
+    return "object" if (is_local and has_python_class) or issubclass(kind, CALLABLES) else "opaque"
 
 
 @lru_cache(maxsize=1_024)

@@ -1,8 +1,8 @@
 """Inspects asyncio's tasks and timers, for which asyncio has no API.
 
-`cleanup_of` finds the code that a cancellation would run: `finally`, the exit of `with`, or `except`. It
-looks up where a waiting frame is in its source, since bytecode differs between versions of Python. It
-evaluates nothing but names and attributes. Whatever it does not understand counts as cleanup.
+`cleanup_of` finds the code that a cancellation would run: a `finally` block, a `with` exit or an `except`
+block. It locates a waiting frame in its source, since bytecode differs between Python versions, and evaluates
+only names and attributes. Anything it does not understand counts as cleanup.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from .shared_state import package_of
 Result = TypeVar("Result")
 
 WAIT_FOR_HAS_TASK: Final = sys.version_info < (3, 12)
-"""Whether `asyncio.wait_for` runs its coroutine in a task of its own."""
+"""Whether `asyncio.wait_for` runs its coroutine in a separate task."""
 
 Threads: TypeAlias = Mapping[object, list[FrameType]]
 
 _ENGINE: Final = ("quorumlog", "asyncio", "threading")
 """The packages whose own cleanup code does not count."""
 _HANDLER: Final = dis.opmap["PUSH_EXC_INFO"]
-"""Every `except`, `finally` and exit of `with` begins with this instruction."""
+"""The first instruction of every `except` block, `finally` block and `with` exit."""
 
 
 def start_task(
     coroutine: Coroutine[Any, Any, Result], context: Context | None = None
 ) -> asyncio.Task[Result]:
-    """Create a task that begins in a later iteration of the loop, even if its task factory is eager."""
+    """Create a task that starts in a later iteration of the loop, even if its task factory is eager."""
     loop = asyncio.get_running_loop()
     if loop.get_task_factory() is None:
         return loop.create_task(coroutine, context=context)
@@ -57,7 +57,7 @@ def frames_of(task: asyncio.Task[Any]) -> Iterator[FrameType]:
 
 
 def waits_in(task: asyncio.Task[Any], functions: Iterable[Callable[..., Any]]) -> bool:
-    """Return whether a task's innermost coroutine, apart from those of asyncio, is one of these."""
+    """Return whether a task's innermost non-asyncio coroutine is one of `functions`."""
     codes = [frame.f_code for frame in frames_of(task) if frame.f_globals.get("__package__") != "asyncio"]
     return bool(codes) and any(codes[-1] is function.__code__ for function in functions)
 
@@ -68,7 +68,7 @@ def awaited_by(task: asyncio.Future[Any] | None) -> asyncio.Future[Any] | None:
 
 
 def gathered_by(task: asyncio.Task[Any]) -> list[asyncio.Future[Any]] | None:
-    """Return the futures for which a task waits in `asyncio.gather`; None if it waits elsewhere."""
+    """Return the futures that a task awaits in `asyncio.gather`, or None if it is waiting elsewhere."""
     return getattr(awaited_by(task), "_children", None)
 
 
@@ -77,7 +77,7 @@ def has_ended(coroutine: CoroutineType[Any, Any, Any]) -> bool:
 
 
 def pending_timers() -> list[asyncio.TimerHandle] | None:
-    """Return the timers of the running loop; None if it is of an unknown kind."""
+    """Return the running loop's timers, or None if the loop type is not supported."""
     loop = asyncio.get_running_loop()
     probe = loop.call_later(1, int, context=Context())
     timers = [*_timers(loop)]
@@ -96,11 +96,11 @@ def _timers(loop: asyncio.AbstractEventLoop) -> Iterable[Any]:
 def context_of(task_or_timer: Any) -> Context:
     """Return the context variables of a task or a timer.
 
-    Without the API of Python 3.12, they are the first that it refers to. A task's callbacks have others.
+    Before Python 3.12, this is the first `Context` that the object references. Task callbacks have others.
     """
     has_api = hasattr(task_or_timer, "get_context")
-    found = [task_or_timer.get_context()] if has_api else gc.get_referents(task_or_timer)
-    return next((each for each in found if type(each) is Context), Context())
+    candidates = [task_or_timer.get_context()] if has_api else gc.get_referents(task_or_timer)
+    return next((each for each in candidates if type(each) is Context), Context())
 
 
 def is_in_as_completed(task: asyncio.Task[Any] | None) -> bool:
@@ -109,13 +109,13 @@ def is_in_as_completed(task: asyncio.Task[Any] | None) -> bool:
 
 
 def is_in_wait_for(task: asyncio.Task[Any] | None, waiter: asyncio.Task[Any] | None) -> bool:
-    """In Python 3.11: return whether the task `waiter` awaits another one with `asyncio.wait_for`."""
+    """Return whether `waiter` is awaiting `task` with `asyncio.wait_for`. For Python 3.11."""
     future = awaited_by(waiter)
     return any(getattr(callback, "args", ()) == (future,) for callback in _callbacks(task))
 
 
 def coroutine_in_wait_for() -> CoroutineType[Any, Any, Any] | None:
-    """From Python 3.12 on: return the innermost running coroutine that `asyncio.wait_for` limits."""
+    """Return the innermost running coroutine under an `asyncio.wait_for` timeout. For Python 3.12+."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code is asyncio.wait_for.__code__ and frame.f_locals["timeout"] is not None:
@@ -136,24 +136,24 @@ def has_cleanup_within(task: asyncio.Task[Any], function: Callable[..., Any]) ->
 
 
 def blocked_threads(wait: Callable[..., Any]) -> Threads:
-    """Return the frames of each thread that is in the method `wait`, by the object that it waits on."""
-    found, others = {}, sys._current_frames()
+    """Return the frames of each thread blocked in the method `wait`, keyed by the object it waits on."""
+    threads, others = {}, sys._current_frames()
     del others[get_ident()]  # this frame would refer to itself, and keep its callers' variables in memory
     for innermost in others.values():
         frame: FrameType | None = innermost
         while frame is not None and frame.f_code is not wait.__code__:
             frame = frame.f_back
         if frame is not None:
-            frames = found[frame.f_locals["self"]] = list[FrameType]()
+            frames = threads[frame.f_locals["self"]] = list[FrameType]()
             while frame := frame.f_back:
                 frames.append(frame)
-    return found
+    return threads
 
 
 def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: Threads) -> str | None:
-    """Describe the first cleanup code of the user that is pending in a task; None if there is none.
+    """Describe the first user cleanup code that is pending in a task, or return None.
 
-    Where the task is in the function `in_thread`, that includes the thread that waits on its `channel`.
+    If the task is inside `in_thread`, the thread that waits on its `channel` is also searched.
     """
     frames = [*frames_of(task)]
     for frame in frames:
@@ -168,7 +168,7 @@ def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: 
 
 
 def _pending_cleanup(frame: FrameType) -> str | None:
-    """Describe the code that would run if a waiting frame were cancelled; None if there is none."""
+    """Describe the code that would run if a waiting frame were cancelled, or return None."""
     code = frame.f_code
     if not _has_handlers(code):
         return None
@@ -176,8 +176,8 @@ def _pending_cleanup(frame: FrameType) -> str | None:
     if not path:
         return f"a `try` or `with` in {code.co_qualname}, whose source is unavailable"
     for node, child in pairwise(path):
-        if what := _cleanup(node, child, frame):
-            return f"{what} in {code.co_qualname}"
+        if cleanup := _cleanup(node, child, frame):
+            return f"{cleanup} in {code.co_qualname}"
     return None
 
 
@@ -187,15 +187,15 @@ def _has_handlers(code: CodeType) -> bool:
 
 @lru_cache(maxsize=256)
 def _path(code: CodeType, offset: int) -> tuple[ast.AST, ...]:
-    """Return the syntax nodes from a function to one of its instructions; none if the source has changed."""
+    """Return the AST path from a function to one of its instructions, or () if the source has changed."""
     end = next(islice(code.co_positions(), offset // 2, None))[1::2]
 
     def descend(node: ast.AST) -> tuple[ast.AST, ...]:
         for child in ast.iter_child_nodes(node):
-            if found := descend(child):
-                return (node, *found)
-        is_there = (getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)) == end
-        return (node,) if is_there else ()
+            if subpath := descend(child):
+                return (node, *subpath)
+        is_match = (getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)) == end
+        return (node,) if is_match else ()
 
     for node in ast.walk(_parse(code.co_filename)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == code.co_name:
@@ -213,7 +213,7 @@ def _parse(filename: str) -> ast.Module:
 
 
 def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | None:
-    """Describe what a statement runs when a cancellation leaves its part `child`."""
+    """Describe the code that a statement runs when a cancellation propagates out of its `child` node."""
     if isinstance(node, ast.Try | ast.TryStar):
         if node.finalbody and child not in node.finalbody:
             return "a `finally` block"
@@ -228,18 +228,18 @@ def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | None:
 def _may_catch(exceptions: ast.expr | None, frame: FrameType) -> bool:
     if isinstance(exceptions, ast.Tuple):
         return any(_may_catch(each, frame) for each in exceptions.elts)
-    found = _look_up(exceptions, frame)
+    value = _look_up(exceptions, frame)
     return any(
         not isinstance(each, type) or issubclass(asyncio.CancelledError, each)
-        for each in (found if isinstance(found, tuple) else (found,))
+        for each in (value if isinstance(value, tuple) else (value,))
     )
 
 
 def _exits_quietly(manager: ast.expr, frame: FrameType) -> bool:
-    """Return whether a context manager has no effect at its exit, or only closes an object of the library."""
+    """Return whether a context manager's exit has no effect, or only closes a quorumlog object."""
     is_call = isinstance(manager, ast.Call)
-    found = _look_up(manager.func if isinstance(manager, ast.Call) else manager, frame)
-    kind = found if is_call else type(found)
+    value = _look_up(manager.func if isinstance(manager, ast.Call) else manager, frame)
+    kind = value if is_call else type(value)
     if isinstance(manager, ast.Call) and manager.args:
         first = manager.args[0]
         if kind is suppress:
@@ -254,7 +254,7 @@ def _is_ours(value: object) -> bool:
 
 
 def _look_up(expression: ast.expr | None, frame: FrameType) -> object:
-    """Return the value of a dotted name, without running any code; None for other expressions."""
+    """Return the value of a dotted name without running any code, or None for other expressions."""
     if isinstance(expression, ast.Attribute):
         return inspect.getattr_static(_look_up(expression.value, frame), expression.attr, None)
     if isinstance(expression, ast.Name):

@@ -1,1 +1,1 @@
-"""A workflow's journal, which Temporal calls its event history, as its owner sees it."""
+"""The owning worker's view of a workflow's journal, which Temporal calls the event history."""

@@ -23,22 +23,22 @@ from ...tls import TlsFiles
 from ..introspection.tasks import start_task
 
 Answer: TypeAlias = Mapping[str, Any]
-"""The answer to a command. Its field `is` says which kind."""
+"""The response to a command. Its `is` field gives the type."""
 Cluster: TypeAlias = str | Sequence[str] | None
 """The URLs with which a worker or a client was created. They identify its cluster."""
 
 UNPACED_BATCHES: Final = 2
-"""This many batches may always be in flight. A further one waits for the pacer, which makes it larger."""
+"""The number of batches that may always be in flight. Further batches wait for the pacer, and so grow."""
 SPLIT_FROM: Final = 64
-"""A batch with this many writes takes no more than its share of those that are outstanding. Otherwise all
-workflows would move in step, and this process and the coordinator would each be idle while the other works.
-For smaller batches, the further round of replication would cost more."""
+"""From this many writes on, a batch takes only its share of the outstanding writes. Otherwise all workflows
+would move in lockstep, and this process and the coordinator would each be idle while the other works. For
+smaller batches, the extra replication round would cost more than it saves."""
 BATCH_BYTES_MAX: Final = 900_000
 """The coordinator accepts requests of 1 MiB. A larger command is sent alone."""
 LONG_POLL_LATE_S: Final = 1.25
-"""When the response to a long poll counts as late. A healthy node holds it for up to a second."""
+"""The time after which a long poll's response is late. A healthy node holds it for up to a second."""
 LEADER_SEARCH_INTERVAL_S: Final = 5.0
-"""How often a worker whose batches go to a follower looks for the leader, which saves two hops per step."""
+"""How often a worker connected to a follower looks for the leader, which saves two hops per step."""
 
 
 class Transport(Protocol):
@@ -51,7 +51,7 @@ class Transport(Protocol):
 
 
 class HttpTransport:
-    """The transport over HTTP. Heartbeats have their own connections and shorter timeouts."""
+    """The HTTP transport. Heartbeats use separate connections and shorter timeouts."""
 
     def __init__(
         self, urls: str | Sequence[str] | None, token: str | None, patience_s: float, tls: TlsFiles
@@ -76,7 +76,7 @@ class HttpTransport:
         return reply
 
     def _look_for_leader(self, batch: str) -> None:
-        """Search in the background, so that a node that hangs delays no workflow."""
+        """Search in the background, so that an unresponsive node does not delay workflows."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._next_search_s and (self._search is None or self._search.done()):
             self._next_search_s = now_s + LEADER_SEARCH_INTERVAL_S
@@ -95,11 +95,11 @@ class Restored(Unavailable):
 
 
 class AccessDenied(Rejected):
-    """The coordinator refuses the worker's token. That is no verdict on a workflow, and may be corrected."""
+    """The coordinator rejected the worker's token. This is correctable, and not a workflow's outcome."""
 
 
 def rejection(status: int) -> type[Rejected]:
-    """Return the class of the error for an HTTP status with which the coordinator has refused a request."""
+    """Return the error class for the HTTP status of a rejected request."""
     return {401: AccessDenied, 403: AccessDenied, 404: WorkflowNotFound}.get(status, Rejected)
 
 
@@ -111,7 +111,7 @@ class _Command(NamedTuple):
 
 
 class Connection:
-    """Sends the requests of one worker. Its methods raise TransactionError. All are idempotent."""
+    """Sends one worker's requests. All methods are idempotent, and may raise TransactionError."""
 
     def __init__(self, transport: Transport, service: str) -> None:
         self._transport = transport
@@ -122,7 +122,7 @@ class Connection:
         self._has_lease = False
         self._queue: deque[_Command] = deque()
         self._in_flight: set[str] = set()
-        """The workflows that have a command in flight. Each has only one, so its answers come in order."""
+        """The workflows with a command in flight. Each has at most one, so its responses arrive in order."""
         self._senders: set[asyncio.Task[None]] = set()
         self._is_gathering = False
         self._pacer = Pacer()
@@ -131,7 +131,7 @@ class Connection:
 
     @property
     def backlog(self) -> int:
-        """How many commands wait for their answers."""
+        """The number of commands awaiting a response."""
         return len(self._queue) + len(self._in_flight)
 
     async def request(self, route: str, body: Mapping[str, Any]) -> Answer:
@@ -140,7 +140,7 @@ class Connection:
         return await self._post(route, text, body.get("gid", ""))
 
     async def heartbeat(self, body: Mapping[str, Any]) -> Answer:
-        """Renew the lease, and return the hints. Raises Restored once, and then goes on as a new worker."""
+        """Renew the lease, and return the hints. Raises Restored once, then continues as a new worker."""
         try:
             hints = await self.request("poll", {**body, "cluster": self._cluster if self._has_lease else ""})
         except Restored:
@@ -152,7 +152,7 @@ class Connection:
     def command(
         self, gid: str, command: Mapping[str, Any], *, is_read: bool = False
     ) -> asyncio.Future[Answer]:
-        """Send a command with the next batch. A read need not wait for the others of its workflow."""
+        """Queue a command for the next batch. Reads need not wait for the workflow's other commands."""
         answer = asyncio.get_running_loop().create_future()
         self._queue.append(_Command(gid, json.dumps({"gid": gid, **command}), answer, is_read))
         self._add_sender()
@@ -240,7 +240,7 @@ class Connection:
                 was_replicated |= not command.is_read and answer["is"] != "error"
                 if "ack" in response:  # the ack policy is not met
                     answer["ack"] = response["ack"]
-                if answer["is"] == "again":  # the response had no room for it
+                if answer["is"] == "again":  # the answer did not fit in the response
                     self._queue.appendleft(command)
                 elif not command.answer.done():
                     command.answer.set_result(answer)

@@ -1,4 +1,4 @@
-"""The owner's side of one workflow's journal: appends entries, and fetches those that others have added."""
+"""The owner's side of a workflow's journal: appends entries, and fetches entries added by others."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .connection import Answer, Connection
 
 ENTRIES_MAX: Final = 500
 BYTES_MAX: Final = 400_000
-"""The most in one command, unless a single entry has more. Escaping may double it."""
+"""Limits per command, which only a single large entry may exceed. Escaping may double the size."""
 TIMER_S_MAX: Final = 3_600
 """A long timer is checked this often, since this machine's clock may drift from the coordinator's."""
 
@@ -34,22 +34,22 @@ logger = logging.getLogger("quorumlog.workflows")
 
 class Reader(Protocol):
     def receive(self, entries: Sequence[Entry]) -> None:
-        """Take the next entries. This is called after each answer, also without any."""
+        """Process the next entries. Called after every response, even an empty one."""
 
     def abandon(self) -> None:
-        """Stop, because another worker has the workflow, or it has ended."""
+        """Stop, because another worker owns the workflow or it has ended."""
 
     def halt(self, error: Halted) -> None:
-        """Halt, because the coordinator has refused a request."""
+        """Halt, because the coordinator rejected a request."""
 
 
 class Journal:
-    """A workflow's journal. It has at most one command in flight, and retries that until it is answered."""
+    """A workflow's journal. At most one command is in flight, and it is retried until it is answered."""
 
     def __init__(self, connection: Connection, gid: str, claimed: Answer, reader: Reader) -> None:
         self.ended: Ended | None = None
         self.is_closed = False
-        """Whether this worker can append nothing more."""
+        """Whether this worker can no longer append."""
         self._connection = connection
         self._gid = gid
         self._claimed = claimed
@@ -57,14 +57,14 @@ class Journal:
         self._number: int = claimed["appended"]
         self._seen = 0
         self._written: float = 0
-        """The length of the journal after this worker's last write; infinite until that is answered."""
+        """The journal's length after this worker's last write, or infinity while that write is pending."""
         self._entries: deque[Entry] = deque()
         self._fields: dict[str, Any] = {}
-        """What else to send, once all entries are sent."""
+        """Further fields to send once all entries are sent."""
         self._awaited: Mapping[str, str] | None = None
-        """What to send with the next write, if it has changed (`set_awaited`)."""
+        """The awaited workflows to send with the next write, if they changed (`set_awaited`)."""
         self._is_stale = False
-        """Whether to ask for new entries, even if there is nothing to send."""
+        """Whether to fetch new entries, even if there is nothing to send."""
         self._is_open = self._is_sending = False
         self._sender: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -72,17 +72,17 @@ class Journal:
 
     @property
     def is_idle(self) -> bool:
-        """Whether everything has been stored, and has come back."""
+        """Whether everything has been stored and read back."""
         return not (self._is_sending or self._entries or self._fields)
 
     @property
     def is_written(self) -> bool:
-        """Whether this worker's entries are stored and have come back, whatever others have added."""
+        """Whether this worker's entries have been stored and read back, regardless of others' entries."""
         return not (self._entries or self._fields) and self._seen >= self._written
 
     @property
     def seen(self) -> int:
-        """How many entries have come from the coordinator."""
+        """The number of entries received from the coordinator."""
         return self._seen
 
     @property
@@ -91,24 +91,24 @@ class Journal:
         return self._due_s - asyncio.get_running_loop().time()
 
     async def open(self) -> tuple[Legacy, list[Entry]]:
-        """Return all that the journal has. From then on, the reader gets the new entries. Raises Gone."""
+        """Return the journal's contents. Later entries are passed to the reader. Raises Gone."""
         answer = self._claimed
-        found = [*answer["entries"]]
-        while len(found) < answer["length"]:
-            answer = await self._ask({"do": "append", "claim": self._claimed["claim"], "seen": len(found)})
+        fetched = [*answer["entries"]]
+        while len(fetched) < answer["length"]:
+            answer = await self._ask({"do": "append", "claim": self._claimed["claim"], "seen": len(fetched)})
             if answer["is"] != "appended":
                 raise Gone
-            found += answer["entries"]
-        past = await self._read_legacy(found) if found and found[0]["kind"] == "converted" else Legacy()
-        self._seen, self._is_open = len(found), True
+            fetched += answer["entries"]
+        past = await self._read_legacy(fetched) if fetched and fetched[0]["kind"] == "converted" else Legacy()
+        self._seen, self._is_open = len(fetched), True
         self._set_timer(answer)
-        entries = [*map(Entry.from_json, found)]
+        entries = [*map(Entry.from_json, fetched)]
         started = {entry.id for entry in entries if entry.kind == "timer"}
         self._entries += (timer for timer in past.timers if timer.id not in started)
         self._wake()
         return past, entries
 
-    async def _read_legacy(self, found: Sequence[Mapping[str, Any]]) -> Legacy:
+    async def _read_legacy(self, fetched: Sequence[Mapping[str, Any]]) -> Legacy:
         items: list[Mapping[str, Any]] = []
         while True:
             page = await self._ask({"do": "history", "offset": len(items)})
@@ -116,7 +116,7 @@ class Journal:
                 raise Gone
             items += page["items"]
             if len(items) >= page["length"]:
-                return convert(items, found[0], is_aborting=found[1]["kind"] == "cancel")
+                return convert(items, fetched[0], is_aborting=fetched[1]["kind"] == "cancel")
 
     def append(self, entry: Entry) -> None:
         self._entries.append(entry)
@@ -131,20 +131,20 @@ class Journal:
             self._send(dropped_timers=[*self._fields.get("dropped_timers", ()), *timers])
 
     def set_awaited(self, awaited: Mapping[str, str], *, is_urgent: bool) -> None:
-        """Say which workflows this one waits for (`Append.awaited`). Unless urgent, that needs no write."""
+        """Report the awaited workflows (`Append.awaited`). Unless urgent, this waits for the next write."""
         self._awaited = awaited
         if is_urgent:
             self._send(awaited={})
 
     def flag(self, attention: str) -> None:
-        """Say why the workflow needs attention; "" if it no longer does."""
+        """Report why the workflow needs attention. An empty string clears the reason."""
         self._send(attention=attention)
 
     def report_healthy(self) -> None:
         self._send(healthy=True)
 
     def report_checked(self, *, has_lost_steps: bool) -> None:
-        """Say whether the barriers have steps that a restore has taken from the journal, or agree with it."""
+        """Report whether the barriers agree with the journal, or record steps that a restore removed."""
         self._send(checked=not has_lost_steps, lost_steps=has_lost_steps)
 
     def set_status(self, status: Literal["succeed", "aborting", "failed"], text: str) -> None:
@@ -152,45 +152,45 @@ class Journal:
         self._send(status=status, data=text)
 
     def report_effects(self, *, may_be_committed: bool) -> None:
-        """Say whether the rollback may leave work that the journal does not show."""
+        """Report whether the rollback may leave work that the journal does not show."""
         self._send(may_be_committed=may_be_committed)
 
     def mark_stopped(self) -> None:
-        """Say that the rollback is incomplete, because an operator has stopped a child."""
+        """Report that the rollback is incomplete because an operator stopped a child."""
         self._send(stopped=True)
 
     def set_progress(self, data: str) -> None:
         self._send(progress=data)
 
     def suspend(self, children: Sequence[str]) -> None:
-        """Give the workflow up until it has a new entry, or one of `children` has ended.
+        """Release the workflow until it has a new entry or one of `children` ends.
 
-        The coordinator declines if the journal has grown. Then the journal stays open.
+        The coordinator declines if the journal has grown, in which case the journal stays open.
         """
         self._send(suspend=children)
 
     def continue_as_new(self, arguments: str, inbox: Inbox) -> None:
-        """Drop the entries so far, except what the inbox has left, and give the workflow up for its next run.
+        """Drop all entries except those left in the inbox, and release the workflow for its next run.
 
-        The coordinator declines after a cancel. Then the journal stays open.
+        The coordinator declines after a cancel, in which case the journal stays open.
         """
         self._entries += inbox.remaining()
         dropped = {"entries": self._seen, "messages": inbox.received, "bytes": inbox.received_bytes}
         self._send(restart=dropped, data=arguments)
 
     def end_rewind(self) -> None:
-        """Say that the later steps are compensated, and give the workflow up, so that they run again.
+        """Report that the later steps are compensated, and release the workflow so that they run again.
 
-        The coordinator declines after a cancel. Then the journal stays open.
+        The coordinator declines after a cancel, in which case the journal stays open.
         """
         self._send(rewound=True)
 
     def release(self, where: Literal["here", "everywhere"]) -> None:
-        """Give the workflow up, since this worker or every worker is unable to resume it."""
+        """Release the workflow because this worker, or every worker, is unable to resume it."""
         self._send(halt=where)
 
     def refresh(self) -> None:
-        """Ask for new entries, confirm those that have arrived, and have the timers fire that are due."""
+        """Fetch new entries, acknowledge those already received, and fire any due timers."""
         self._is_stale = True
         self._wake()
 
@@ -247,7 +247,7 @@ class Journal:
             entries.append(self._entries.popleft().to_request())
         if entries:
             command["entries"] = entries
-        if "progress" in self._fields:  # a replay that has a later entry does not publish it again
+        if "progress" in self._fields:  # a replay with a later entry does not publish it again
             command["progress"] = self._fields.pop("progress")
         is_last = self._fields and not self._entries
         if is_last and (not entries or size + len(json.dumps(self._fields)) <= BYTES_MAX):
@@ -260,7 +260,7 @@ class Journal:
         return command
 
     async def _ask(self, command: Mapping[str, Any]) -> Answer:
-        """Send a command until it has a definite answer."""
+        """Resend a command until it receives a definite response."""
         retries = 0
         while True:
             try:
@@ -268,7 +268,7 @@ class Journal:
                 if not answer.get("retry"):
                     return answer
                 problem = answer["error"]
-            except TransactionError as error:  # also a rejected token: an operator may correct that
+            except TransactionError as error:  # including a rejected token, which an operator may correct
                 problem = str(error)
             logger.warning("workflow %s waits for the coordinator: %s", self._gid, problem)
             await asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5))
@@ -285,7 +285,7 @@ class Journal:
 
 
 def _size_of(entry: Entry) -> int:
-    """Return at least half of an entry's size in a request. A result is ASCII, and other text may be any."""
+    """Return at least half an entry's size in a request. Results are ASCII, but other text may not be."""
     result = len(entry.data) if entry.kind == "done" else 0
     size = 200 + result + 6 * (entry.characters - result)
     return max(size, BYTES_MAX // FAILURES_MAX) if entry.kind == "error" else size

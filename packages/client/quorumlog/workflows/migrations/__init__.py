@@ -1,1 +1,1 @@
-"""Support for old stored forms: workflows without a journal, and entries without a fingerprint."""
+"""Support for old storage formats: workflows without a journal, and entries without a fingerprint."""

@@ -1,19 +1,19 @@
-"""The digest of a step's arguments, which is all that an entry without a fingerprint says of them.
+"""The digest of a step's arguments, which is the only record of them in entries without a fingerprint.
 
-It is still stored: the previous release reads this. It leaves out:
+The digest is still stored, because the previous release reads it. It omits:
 
-    objects       whatever is not plain data, such as a connection, a client or a `SecretStr`
+    objects       anything that is not plain data, such as a connection, a client or a `SecretStr`
     credentials   parameters, keys and fields that are named like one, and all of a URL but its path
-    times         dates and times, also as ISO strings or in Unix time, and floats with many decimals
-    order         that of the items within one argument, which may come from a set
+    times         dates and times, including ISO strings and Unix times, and floats with many decimals
+    order         the order of the items within one argument, which may come from a set
 
-What remains is hashed together, with the workflow's id, to 32 bits. Journals have these digests, so the
-rules are fixed.
+The remainder is hashed with the workflow id to 32 bits. Journals store these digests, so the rules must not
+change.
 
-`OldSteps` compares steps with such entries. A digest leaves much out. So concurrent steps with equal digests
-have hashes of the values in which they differ, in `Entry.sibling`: the id of the first of them, the hashes
-that only this step has, and those that only the first has. The first step of a task may instead have a hash
-of its arguments in `Entry.data`.
+`OldSteps` compares steps with such entries. Since a digest omits so much, concurrent steps with equal digests
+store hashes of their differing values in `Entry.sibling`: the first such step's id, the hashes unique to this
+step, and the hashes unique to the first step. The first step of a task may instead store a hash of its
+arguments in `Entry.data`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ Field: TypeAlias = tuple[type, str]
 """A class, and the name of one of its fields."""
 
 VALUES_MAX: Final = 200
-"""The values in one argument. A larger one does not count, so that no step is slow to ask for."""
+"""The most values per argument. Larger arguments are ignored, so that requesting a step stays fast."""
 CHARACTERS_MAX: Final = 200
 
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
@@ -56,10 +56,10 @@ _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _is_secret = lru_cache(1_024)(is_secret_name)
 
 _HASHES: Final = re.compile(r"([dpt])\d+\.([0-9a-f]{8})")
-"""Matches the hash of one value of a step: data, a credential that the journal has, or a time."""
+"""Matches the hash of one of a step's values: data, a credential that is in the journal, or a time."""
 _PLAIN_TYPES: Final = (str, bytes, Number, Enum, date, time, timedelta, PurePath, UUID)
 _BOUND_FROM: Final = 100
-"""The number of the first input to which a function is bound."""
+"""The index at which a function's bound inputs start."""
 
 
 class Digest(NamedTuple):
@@ -68,17 +68,17 @@ class Digest(NamedTuple):
     salt: str
     arguments: Sequence[Any]
     simple: Sequence[str]
-    """For each argument: its value, if it is a single one."""
+    """The text of each argument that is a scalar."""
     nested: Sequence[Sequence[str]]
-    """For each argument: the values in it, if it is a container, a dataclass or a model."""
+    """The values inside each argument that is a container, dataclass or model."""
     fields: str
     """The tags of the fields of those dataclasses and models."""
     function: Callable[..., Any] | None
     passed: Sequence[Any]
-    """The arguments as they were passed, with nothing left out. For a `post`: its URL and its payload."""
+    """The complete arguments as passed. For a `post`, the URL and the payload."""
 
     def text(self, count: int | None = None) -> str:
-        """Return the stored form for the first `count` arguments: their number, and a hash of each kind."""
+        """Return the stored form of the first `count` arguments: their number, and a hash of each kind."""
         simple, nested = self.simple[:count], self.nested[:count]
         if not simple:
             return ""
@@ -86,8 +86,8 @@ class Digest(NamedTuple):
         return f"{text}:{self._hash([*map(sorted, nested)])}" if any(nested) else text
 
     def texts(self, count: int, fields: str) -> Iterator[str]:
-        """Yield what it may have been when a step was recorded with `count` arguments and these fields: as it
-        is, and without the fields that a deploy may have added since."""
+        """Yield the possible stored forms for a step recorded with `count` arguments and `fields`: the
+        current form, and the form without any fields that a deploy may have added since."""
         yield self.text(count)
         added: dict[Field, bool] = {}
         for argument in self.arguments:
@@ -111,12 +111,12 @@ class Digest(NamedTuple):
 def digest_of_call(
     gid: str, function: Callable[..., Any], arguments: Sequence[Any], skipped: int = 0
 ) -> Digest:
-    """Return the digest of a call. `skipped` parameters come before `arguments`, such as a cursor.
+    """Return the digest of a call. `arguments` follow `skipped` parameters, such as a cursor.
 
-    What a partial has bound counts too, and so do the variables of a lambda.
+    A partial's bound arguments and a lambda's variables are included.
     """
     names = parameters_of(function).names[skipped:] if arguments else ()
-    names += names[-1:] * (len(arguments) - len(names))  # those of *args
+    names += names[-1:] * (len(arguments) - len(names))  # repeat the name of *args
     named = [*bound_arguments(function), *zip(names, arguments, strict=False)]
     return _digest(gid, named, function, arguments)
 
@@ -145,7 +145,7 @@ def _digest(
 
 
 def field_tag(field: Field) -> str:
-    """Return four characters that stand for a field in a journal."""
+    """Return the four-character tag that represents a field in a journal."""
     kind, name = field
     return b64encode(blake2s(f"{kind.__name__}.{name}".encode(), digest_size=3).digest()).decode()
 
@@ -156,7 +156,7 @@ def _field_tags(kind: type) -> str:
 
 
 def bound_arguments(function: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the names and values that a partial has bound, or that a lambda refers to."""
+    """Yield the names and values bound by a partial or referenced by a lambda."""
     if isinstance(function, partial):
         yield from zip(parameters_of(function.func).names, function.args, strict=False)
         yield from function.keywords.items()
@@ -166,7 +166,7 @@ def bound_arguments(function: Any) -> Iterator[tuple[str, Any]]:
 
 
 def text_of(value: Any) -> str:
-    """Return a single value as text, which is the same after a round trip through JSON; "" if none counts."""
+    """Return a scalar as text that survives a JSON round trip, or "" if the value is ignored."""
     if isinstance(value, Enum):
         value = value.value
     if isinstance(value, str):
@@ -188,19 +188,19 @@ def _texts(values: Iterable[Any]) -> list[str]:
 
 
 def descendants(argument: Any, without: Collection[Field] = (), limit: int = VALUES_MAX) -> list[Any]:
-    """Return the parts of an argument at any depth; none if there are too many."""
-    found: list[Any] = [] if isinstance(argument, str | int | float) else [argument]
-    for value in found:
+    """Return the parts of an argument at any depth, or [] if there are too many."""
+    values: list[Any] = [] if isinstance(argument, str | int | float) else [argument]
+    for value in values:
         if type(value) not in _SCALARS:
             parts = _parts(value, without, limit)
-            if len(found) + len(parts) > limit:
+            if len(values) + len(parts) > limit:
                 return []
-            found += parts
-    return found[1:]
+            values += parts
+    return values[1:]
 
 
 def _parts(value: Any, without: Collection[Field], limit: int) -> Sequence[Any]:
-    """Return the parts of a value. A container is copied at once, since a thread may be changing it."""
+    """Return the parts of a value. Containers are copied atomically, since a thread may be mutating them."""
     fields: list[tuple[Any, Any]]
     kind: type = type(value)
     if without and isinstance(value, tuple) and (names := field_names(kind)):
@@ -221,17 +221,17 @@ def _parts(value: Any, without: Collection[Field], limit: int) -> Sequence[Any]:
 
 class _Shape(NamedTuple):
     arguments: int
-    """Their number; -1 for the hash in `Entry.data`."""
+    """The number of arguments, or -1 for the hash in `Entry.data`."""
     fields: str = ""
 
 
 class OldSteps:
-    """The hashes by which a journal tells concurrent steps apart."""
+    """The hashes that distinguish concurrent steps in entries without a fingerprint."""
 
     def __init__(self, recorded: Sequence[Entry]) -> None:
         self._had: defaultdict[str, set[str]] = defaultdict(set)
         self._times: set[str] = set()
-        """The hashes of times. A replay may lack those, and still ask for the same step."""
+        """The hashes of times, which may differ in a replay of the same step."""
         records = {e.id: e.sibling.split(":") for e in recorded if e.sibling.count(":") == 2}
         for first, _, only_first in records.values():
             self._had[first] |= self._parse(only_first)
@@ -240,9 +240,9 @@ class OldSteps:
         self._last: tuple[Digest, set[str]] | None = None
 
     def _parse(self, text: str) -> set[str]:
-        found = _HASHES.findall(text)
-        self._times.update(each for kind, each in found if kind == "t")
-        return {each for _, each in found}
+        matches = _HASHES.findall(text)
+        self._times.update(each for kind, each in matches if kind == "t")
+        return {each for _, each in matches}
 
     def shape_and_hash(self, recorded: Entry) -> tuple[Hashable, str]:
         if recorded.kind == "begun" and recorded.data:
@@ -250,7 +250,7 @@ class OldSteps:
         return _Shape(int(recorded.arguments.partition(":")[0] or 0), recorded.fields), recorded.arguments
 
     def hashes(self, shape: Hashable, digest: Digest) -> Iterable[str]:
-        """Return what an entry of this shape would have for a step."""
+        """Return the hashes that an entry of this shape could store for a step."""
         assert isinstance(shape, _Shape)
         return [_task_hash(digest)] if shape.arguments < 0 else digest.texts(*shape)
 
@@ -285,8 +285,8 @@ class OldSteps:
 
 
 class OldWorkers:
-    """Finds the steps that a worker of the previous release would take for one another. It knows no
-    fingerprints, and compares only digests: those of concurrent steps without an index."""
+    """Detects steps that a worker of the previous release would confuse. Such a worker ignores fingerprints
+    and compares only digests, omitting any index for concurrent steps."""
 
     def __init__(self) -> None:
         self._first: dict[Hashable, object] = {}
@@ -294,7 +294,7 @@ class OldWorkers:
     def would_confuse(
         self, step: Entry, digest: Digest, fingerprint: str, values: Sequence[str], *, is_concurrent: bool
     ) -> bool:
-        """Return whether such a worker would take this step, with these `values`, for an earlier one."""
+        """Return whether such a worker would mistake this step, with these `values`, for an earlier one."""
         if self._first.setdefault((step.name, step.arguments), fingerprint) != fingerprint:
             return True
         if not is_concurrent:
@@ -315,7 +315,7 @@ def _task_hash(digest: Digest) -> str:
 
 
 def _value_hashes(digest: Digest) -> Iterator[str]:
-    """Yield the hashes of a step's plain values. Those of large values and of objects are missing."""
+    """Yield the hashes of a step's plain values. Large values and objects are omitted."""
     bound = (value for _, value in _keyed_parts(digest.function))
     inputs = (*enumerate(digest.passed), *enumerate(bound, _BOUND_FROM))
     pending: list[tuple[int, tuple[object, ...], Any]] = [(number, (), value) for number, value in inputs]

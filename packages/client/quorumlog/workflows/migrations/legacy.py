@@ -1,12 +1,12 @@
-"""Converts what a workflow stored before it had a journal into entries, and replays such a workflow.
+"""Converts the pre-journal storage format of a workflow into entries, and replays such workflows.
 
-That form has only outcomes, in order. A sleep was stored when it began, and its end never was. So a sleep
-counts as having ended just before the first outcome that came after its deadline or later in its own branch.
+The old format has only outcomes, in order. It stored the start of a sleep but never its end. A sleep is
+therefore taken to end just before the first outcome after its deadline or later in its own branch.
 
-The result depends only on data that no longer changes, so every replay gets the same entries.
+The result depends only on data that no longer changes, so every replay sees the same entries.
 
-A replay hands the converted entries over first. They count as positions of the replay, but not in the
-journal's `Entry.seen`. The old form has neither the beginnings of steps nor the closures of scopes.
+A replay delivers the converted entries first. They count towards the replay's position, but not towards the
+journal's `Entry.seen`. The old format records neither step starts nor scope closures.
 """
 
 from __future__ import annotations
@@ -22,31 +22,31 @@ from ..replay.scopes import Operation, Place, Scope
 _EARLY_MS: Final = 50
 """A sleep may end this much before its deadline by the wall clock."""
 _CLOCK_SKEW_MS: Final = 5_000
-"""In a rollback, a sleep with this much left counts as ended: the step after it may have begun."""
+"""In a rollback, a sleep with this much time left counts as ended, since the next step may have started."""
 
 
 class Legacy(NamedTuple):
-    """The past of a converted workflow. Its entries come before those of the journal."""
+    """The history of a converted workflow. Its entries precede the journal's."""
 
     entries: Sequence[Entry] = ()
     timers: Sequence[Entry] = ()
-    """The timers that may not have fired, and that the coordinator does not know."""
+    """The timers that may not have fired and are unknown to the coordinator."""
     events: Mapping[str, str] = {}
-    """The events that it has received, as JSON, by name."""
+    """The received events as JSON, by name."""
     has_run: bool = False
-    """Whether a worker had it before the conversion. Then its steps keep the ids of that form."""
+    """Whether a worker ran the workflow before the conversion. If so, its steps keep their old-format ids."""
 
 
 class Frontier:
-    """Tells, for each branch, which steps an old worker may have begun. It recorded no beginnings."""
+    """Tracks which steps of each branch an old worker may have started, since starts were not recorded."""
 
     def __init__(self, legacy: Legacy) -> None:
         self._has_run = legacy.has_run
         self._first_new: dict[str, str] = {}
-        """For each branch: the first step that no old worker got past."""
+        """The first step in each branch that no old worker got past."""
 
     def note(self, step_id: str) -> None:
-        """Note a step that had not ended at the conversion."""
+        """Record a step that was unfinished at the time of the conversion."""
         if self._has_run:
             self._first_new.setdefault(step_id.rpartition(".")[0], step_id)
 
@@ -97,7 +97,7 @@ def _outcome(item: Mapping[str, Any]) -> Entry:
 
 
 def _follows(step_id: str, earlier: str) -> bool:
-    """Return whether a step comes after another one in the same branch, or in one that began after it."""
+    """Return whether a step follows `earlier` in the same branch, or is in a branch started after it."""
     *branch, number = earlier.split(".")
     parts = step_id.split(".") if step_id else []
     return (
@@ -136,8 +136,8 @@ class LegacyReplay(Replay):
     def is_blank(self) -> bool:
         return not self._has_run and super().is_blank
 
-    def is_past(self, gid: str, own: Place, outer: Sequence[Place], scope: Scope) -> bool:
-        return self._has_run or super().is_past(gid, own, outer, scope)
+    def is_past(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
+        return self._has_run or super().is_past(gid, next_place, outer, scope)
 
     def _may_have_run_unrecorded(self, step_id: str) -> bool:
         return self._frontier.may_have_run(step_id)

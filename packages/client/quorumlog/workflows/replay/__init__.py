@@ -1,5 +1,5 @@
-"""Replay: matches the entries of a journal with what the function asks for. Nothing here does I/O.
+"""Replay: matches journal entries with the function's requests. This package does no I/O.
 
-`replay.py` hands the entries over in order, in the first run too. `scopes.py` has what was asked for, and
-`identity.py` decides whether that is the recorded step.
+`replay.py` delivers the entries in order, even in the first run. `scopes.py` tracks the requested operations,
+and `identity.py` decides whether a requested step is the recorded one.
 """

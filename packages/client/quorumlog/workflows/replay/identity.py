@@ -1,4 +1,4 @@
-"""Names the function of a step, and decides whether a replay asks for the same step as the journal has."""
+"""Names a step's function, and decides whether a replayed step is the one recorded in the journal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..introspection.functions import look_up, names_in
 from ..serialization.arguments import workflow_of
 
 NAMED: Final = "named"
-"""The origin of a step that was given a name. Only that identifies it."""
+"""The origin of an explicitly named step, which is identified by its name alone."""
 CHILD: Final = "workflow"
 """The origin of a method of another workflow."""
 _LAMBDA: Final = "lambda:"
@@ -43,25 +43,25 @@ def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, s
 
 
 def is_call_of_workflow(step: Entry) -> bool:
-    """Return whether a step or a call is nothing but a method of another workflow, or of a client."""
+    """Return whether a step or call is simply a method of another workflow or of a client."""
     return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
 
 
 def workflow_method(function: Callable[..., Any]) -> str | None:
-    """Return which method of a workflow or of a client a function is, such as "run"; None if it is none."""
+    """Return the name of a workflow or client method, such as "run", or None for any other function."""
     name, origin = identify(function)
     return name.rpartition(".")[2] if origin in ORIGINS_OF_CALLS else None
 
 
-def is_same_step(recorded: Entry, asked: Entry) -> bool:
-    """Return whether the function asks for a recorded step. The host of a URL may change."""
-    if recorded.type != asked.type:
+def is_same_step(recorded: Entry, requested: Entry) -> bool:
+    """Return whether the requested step is the recorded step. The host of a URL may change."""
+    if recorded.type != requested.type:
         return False
     if recorded.type == "post":
-        return step_name(recorded) == step_name(asked)
-    if asked.origin and not recorded.origin:  # a converted outcome has only the short name
-        return recorded.name == asked.name.rpartition(".")[2]
-    return recorded.name == asked.name and _is_same_function(recorded.origin, asked.origin)
+        return step_name(recorded) == step_name(requested)
+    if requested.origin and not recorded.origin:  # a converted outcome has only the short name
+        return recorded.name == requested.name.rpartition(".")[2]
+    return recorded.name == requested.name and _is_same_function(recorded.origin, requested.origin)
 
 
 def step_name(step: Entry) -> str:
@@ -70,24 +70,24 @@ def step_name(step: Entry) -> str:
 
 
 def describe_step(step: Entry) -> str:
-    """Return the id and the name of a step, for a message."""
+    """Return a step's id and name, for use in messages."""
     return f"step {step.id}, {redact(step.name)}"
 
 
-def _is_same_function(recorded: str, asked: str) -> bool:
-    """Compare two origins. A function may have moved, unless the old one still exists."""
-    if recorded == asked or NAMED in (recorded, asked):
+def _is_same_function(recorded: str, requested: str) -> bool:
+    """Compare two origins. A function may have moved, provided the old one no longer exists."""
+    if recorded == requested or NAMED in (recorded, requested):
         return True
     if recorded.startswith(_LAMBDA):
-        before, now = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, asked))
+        before, now = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, requested))
         return before <= now or now <= before
-    found = look_up(recorded)
-    return found is None or found is look_up(asked)
+    old_function = look_up(recorded)
+    return old_function is None or old_function is look_up(requested)
 
 
-def describe(recorded: Entry, asked: Entry) -> tuple[str, str]:
-    """Return two different steps as a message shows them: with their origins if they have the same name."""
-    is_alike = (recorded.type, recorded.name) == (asked.type, asked.name)
+def describe(recorded: Entry, requested: Entry) -> tuple[str, str]:
+    """Format two different steps for a message, including their origins if they have the same name."""
+    is_alike = (recorded.type, recorded.name) == (requested.type, requested.name)
     form = "{0.type} {0.name} ({0.origin})" if is_alike else "{0.type} {0.name}"
-    before, now = form.format(recorded), form.format(asked)
+    before, now = form.format(recorded), form.format(requested)
     return before, now

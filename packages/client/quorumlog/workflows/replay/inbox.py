@@ -1,4 +1,4 @@
-"""The events and messages that a workflow has been handed from its journal."""
+"""The events and messages delivered to a workflow from its journal."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from ..._protocol.entries import Entry
 
 
 class Inbox:
-    """An event can be read any number of times. A message is received once, in the order of the numbers."""
+    """A workflow's events, which can be read repeatedly, and messages, which are received once, in order."""
 
     def __init__(self) -> None:
         self._events: dict[str, tuple[int, Entry]] = {}
         """The events by name, each with its position in the journal."""
         self._messages: defaultdict[str, list[tuple[int, int, Entry]]] = defaultdict(list)
-        """By name: a heap of those that were not received, each with its number and its position."""
+        """A heap of unreceived messages for each name, with their numbers and positions."""
         self._numbers: set[str] = set()
         self._taken: dict[str, tuple[int, int, Entry]] = {}
-        """The received messages, by the ids of their waits."""
+        """The received messages, by wait id."""
 
     @property
     def received(self) -> int:
-        """How many messages the function has received."""
+        """The number of messages that the function has received."""
         return len(self._taken)
 
     @property
@@ -31,7 +31,7 @@ class Inbox:
         return sum(len(entry.data.encode()) for *_, entry in self._taken.values())
 
     def add(self, position: int, entry: Entry) -> None:
-        """Add an event or a message. `continue_as_new` makes copies, which may be duplicates, or follow newer
+        """Add an event or a message. Copies made by `continue_as_new` may be duplicates or follow newer
         messages."""
         if entry.kind == "event":
             self._events.setdefault(entry.name, (position, entry))
@@ -40,7 +40,7 @@ class Inbox:
             heappush(self._messages[entry.name], (int(entry.id), position, entry))
 
     def take(self, wait: Entry, *, before: int | None) -> str | None:
-        """Return the data for a wait, if that came before the position `before`."""
+        """Return the data for a wait, if it arrived before the position `before`."""
         if wait.type == "event":
             position, entry = self._events.get(wait.name, (0, None))
             return entry.data if entry is not None and (before is None or position < before) else None
@@ -51,7 +51,7 @@ class Inbox:
         return entry.data
 
     def put_back(self, wait_id: str) -> bool:
-        """Return the message of a wait to its queue, and return whether it had one."""
+        """Requeue the message taken by a wait, and return whether there was one."""
         if taken := self._taken.pop(wait_id, None):
             heappush(self._messages[taken[2].name], taken)
         return taken is not None

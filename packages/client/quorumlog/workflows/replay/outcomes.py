@@ -1,4 +1,4 @@
-"""The end of a workflow, and its conversion to and from the outcome of a step that has awaited it."""
+"""A workflow's outcome, and its conversion to and from the outcome of a step that awaited it."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ class Ended(NamedTuple):
     text: str
     """The result as JSON, or the reason for the rollback."""
     is_stopped: bool = False
-    """Whether an operator stopped it without compensation."""
+    """Whether an operator stopped the workflow without compensation."""
     ack: Mapping[str, str] | None = None
-    """What the coordinator has said about the ack policy, if that was not met."""
+    """The coordinator's report on the ack policy, if the policy was not met."""
     is_rolled_back: bool = False
     """Whether its compensations are known to have run."""
     may_be_committed: bool | None = None
-    """Whether some of its work may stand. None if the coordinator has not said."""
+    """Whether some of its work may remain committed, or None if the coordinator did not report that."""
     is_missing: bool = False
-    """For a child that a rollback has cancelled: whether it is certain that it was never created."""
+    """Whether a child cancelled by a rollback is certain never to have been created."""
 
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Ended:
@@ -32,7 +32,7 @@ class Ended(NamedTuple):
 
 
 def entry_of(gid: str, ended: Ended) -> Entry:
-    """Return the outcome of a step that awaited a workflow. A stopped one fails: it may have left work."""
+    """Return the outcome of a step that awaited a workflow. A stop is a failure, as it may leave work."""
     if ended.is_stopped:
         return Entry(**stopped_fields(Stopped(gid, ended.text)))
     kind: Kind = "done" if ended.succeeded else "refused"
@@ -52,7 +52,7 @@ def stopped_fields(error: Stopped) -> dict[str, Any]:
 
 
 def outcome_of(step: Entry, ended: Entry) -> Entry:
-    """Return the outcome for which the coordinator's entry `ended` stands."""
+    """Return the step outcome that the coordinator's `ended` entry represents."""
     outcome = entry_of(ended.name, Ended(ended.type == "succeeded", ended.data, ended.type == "stopped"))
     return step._replace(
         kind=outcome.kind,

@@ -1,14 +1,14 @@
-"""Hands the entries of a journal to the function, one at a time and in order. This does no I/O.
+"""Delivers journal entries to the function, one at a time and in order. This module does no I/O.
 
-The first run and every replay take this same path: an outcome is appended first, and handed over when it
-comes back. So what the function does depends on the journal alone.
+The first run and every replay take the same path: an outcome is appended first, and delivered when it is read
+back. The function's behaviour therefore depends only on the journal.
 
-1. An entry is handed over only after the function has asked for every step that it had asked for at that
-   position in the first run (`Entry.seen`). So a race has the same winner, however long a branch computes.
-2. A step that is not in the journal starts only after the last entry has been handed over.
-3. When a branch fails or the function leaves a race, their scope is closed, at a position that is recorded.
+1. An entry is delivered only after the function has requested every step that it had requested at that
+   position in the first run (`Entry.seen`). A race thus has the same winner, however long a branch computes.
+2. A step that is not in the journal starts only after the last entry has been delivered.
+3. When a branch fails or the function leaves a race, their scope is closed at a recorded position.
    A replay closes it at the same position, so the losers stop at the same point.
-4. That record is appended only together with a later step, which may depend on it. If a bug has closed the
+4. The closure is appended only together with a later step, which may depend on it. If a bug closes the
    scope and halts the workflow, nothing is recorded, and the corrected code resumes all branches.
 """
 
@@ -31,7 +31,7 @@ _RESUME = "A worker with the code that recorded the step can resume it"
 
 
 class Effects(Protocol):
-    """What a replay asks its execution to do."""
+    """The operations that a replay needs from its execution."""
 
     def append(self, entry: Entry) -> None: ...
     def drop_timers(self, timers: Sequence[str]) -> None: ...
@@ -46,35 +46,35 @@ class Effects(Protocol):
         """End the backoff of all steps, at an operator's request."""
 
     def progressed(self) -> None:
-        """Note that entries have been handed over."""
+        """Signal that entries were delivered."""
 
 
 class Replay:
-    """The state of one execution of a workflow's function, with respect to its journal."""
+    """The progress of one execution of a workflow function through its journal."""
 
     def __init__(self, recorded: Sequence[Entry], effects: Effects) -> None:
-        """Begin to replay `recorded`, the journal as it was when this worker claimed the workflow."""
+        """Start replaying `recorded`, the journal as it was when this worker claimed the workflow."""
         self.root = Scope("")
         self.operations: dict[str, Operation] = {}
         self.outcomes: dict[str, tuple[int, Entry]] = {}
-        """The outcomes that were handed over, with their positions."""
+        """The delivered outcomes and their positions."""
         self.rollback: Entry | None = None
-        """The entry `cancel` or `rollback`, once it has been handed over."""
+        """The `cancel` or `rollback` entry, once it is delivered."""
         self.is_irreversible = False
-        """Whether the entry `pivot` has been handed over."""
+        """Whether the `pivot` entry has been delivered."""
         self.position = 0
-        """How many entries have been handed over."""
+        """The number of entries delivered."""
         self.is_paused = False
-        """Set this to start no further step."""
+        """While true, no further steps start."""
         self.task_ids: set[str] = set()
-        """The first ids of the user's tasks, which compete for them. The beginnings of these steps are
-        recorded, so that a replay gives each id to the same task. The steps do not wait for that."""
+        """The first step ids of user tasks, which compete for them. The starts of these steps are recorded in
+        the background, so that a replay gives each id to the same task."""
         self.displaced: set[str] = set()
-        """The ids that went to a task whose step matches no recorded one, and whose own id was taken."""
+        """The ids given to tasks whose step matches no recorded step and whose own id was taken."""
         self.patches: dict[str, bool] = {}
-        """The patches that the function has come to, and whether any branch has taken the new path."""
+        """The patches that the function has reached, and whether any branch took the new path."""
         self.calls = 0
-        """How many of the operations are calls of other workflows."""
+        """The number of operations that are calls to other workflows."""
         self._effects = effects
         self._unread = deque(recorded)
         self._recorded_length = len(recorded)
@@ -83,33 +83,33 @@ class Replay:
         self.inbox = Inbox()
         self._fired: dict[str, int] = {}
         self._waits: dict[str, Operation] = {}
-        """The waits for events and messages whose entry has been handed over."""
+        """The event and message waits whose entries have been delivered."""
         self._closing: dict[str, Scope] = {}
-        """The scopes that the function has closed, in this run."""
+        """The scopes that the function has closed in this run."""
         self._to_close: list[Scope] = []
         self._to_record: list[Scope] = []
         self._closures_in_flight = 0
         self._deferred: dict[object, Operation] = {}
-        """For each task whose cancellation is deferred: what it has last waited for."""
+        """The last operation awaited by each task whose cancellation is deferred."""
         self._passed: set[str] = set()
-        """The places at which the function has done something else than ask for a step."""
+        """The places at which the function did something other than request a step."""
         self._early: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
-        """For each call that the function has not asked for: the entries that were handed over."""
+        """The entries already delivered for each call that the function has not yet requested."""
         self._given_up_locks: list[tuple[str, Scope]] = []
         self._index(recorded)
 
     def _index(self, entries: Sequence[Entry]) -> None:
         self.recorded: dict[str, Entry] = {}
-        """The first entry of each step that the journal had at the claim."""
+        """The first entry of each step that was in the journal at the time of the claim."""
         self.children_ahead = {entry.name: entry for entry in entries if entry.kind == "child"}
-        """The recorded waits for other workflows to which the function has not come yet, by their ids."""
+        """The recorded waits for other workflows that the function has not reached yet, by workflow id."""
         self._has_result: set[str] = set()
         self._unlocked = {entry.id for entry in entries if entry.kind == "unlock"}
         self._attempts: dict[str, int] = {}
         self._recorded_branches: dict[str, Entry] = {}
         self._closures: dict[str, Entry] = {}
         self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
-        """For each position: what the function must have asked for before that entry is handed over."""
+        """For each position, the entries that the function must request before the replay can pass it."""
         self._replayed_at, self._last_asked_at = 0, -1
         for position, entry in enumerate(entries):
             self._index_entry(position, entry, self._position_after(entry.seen))
@@ -132,30 +132,30 @@ class Replay:
 
     @property
     def seen(self) -> int:
-        """How many of the journal's entries have been handed over."""
+        """The number of journal entries delivered."""
         return self._seen_at(self.position)
 
     @property
     def is_replaying(self) -> bool:
-        """Whether an earlier execution has been where the function is now."""
+        """Whether an earlier execution already reached the function's current position."""
         return self.position < self._replayed_at
 
     @property
     def has_later_step(self) -> bool:
-        """Whether an earlier execution has recorded a step that it asked for here or later.
+        """Whether an earlier execution recorded a step that it requested at or after this position.
 
-        The outcome of a concurrent step proves less: it may have been stored before the function came here.
+        A concurrent step's outcome is weaker evidence: it may have been stored before the function got here.
         """
         return self.position <= self._last_asked_at
 
     @property
     def has_rollback(self) -> bool:
-        """Whether the journal has the beginning of a rollback, even if that is still to be handed over."""
+        """Whether the journal contains the start of a rollback, even if it is not delivered yet."""
         return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._unread)
 
     @property
     def is_blank(self) -> bool:
-        """Whether no earlier execution has recorded a step, or may have begun one that has a compensation."""
+        """Whether no earlier execution recorded a step or could have started one that has a compensation."""
         return not self.recorded
 
     @property
@@ -164,7 +164,7 @@ class Replay:
 
     @property
     def blocker(self) -> Entry | None:
-        """The recorded step or closure that the function must come to before the replay can go on."""
+        """The recorded step or closure that the function must reach before the replay can continue."""
         gate = self._asked_at.get(self.position)
         while gate and self._is_asked(gate[-1]):
             gate.pop()
@@ -177,13 +177,13 @@ class Replay:
         return place in self.operations or place in self._passed
 
     def has(self, step_id: str) -> bool:
-        """Return whether the journal had a trace of a step, or of a branch with this id, at the claim."""
+        """Return whether the journal had any record of a step or branch with this id when it was claimed."""
         return step_id in self.recorded or step_id in self._recorded_branches or step_id in self._closures
 
     def _is_due(self, scope: Scope) -> bool:
-        """Return whether to close a scope now. Its branches must have asked for their steps at this position.
+        """Return whether to close a scope now. Its branches must have requested their steps at this position.
 
-        Other steps and closures at this position may follow from its closing, so it cannot wait for those.
+        Other steps and closures at this position may result from closing it, so they are not awaited.
         """
         recorded = self._closures.get(scope.id)
         if recorded is None:
@@ -191,7 +191,7 @@ class Replay:
         inside = (each for each in self._asked_at[self.position] if each.id.startswith(scope.branches))
         return self.position >= self._position_after(recorded.seen) and all(map(self._is_asked, inside))
 
-    # --- what the function does -----------------------------------------------------------------------------
+    # --- called by the workflow function --------------------------------------------------------------------
 
     def ask(self, operation: Operation) -> None:
         """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
@@ -230,29 +230,29 @@ class Replay:
         for position, entry in self._early.pop(call.id, ()):
             self._hand_to(call, position, entry)
 
-    def id_for_task(self, next_id: str, is_own: Callable[[Entry], bool] | None) -> str:
-        """Return the id for the first step of a task: the next one, unless tasks come in another order."""
+    def id_for_task(self, next_id: str, matches: Callable[[Entry], bool] | None) -> str:
+        """Return the id for a task's first step: `next_id`, unless the tasks arrive in a different order."""
         self.task_ids.add(next_id)
         recorded = self.recorded.get(next_id)
-        if recorded is None or is_own is None or (next_id not in self.operations and is_own(recorded)):
+        if recorded is None or matches is None or (next_id not in self.operations and matches(recorded)):
             return next_id
         prefix = next_id.rstrip("0123456789")
-        left = None
+        spare_id = None
         for entry in self.recorded.values():
             is_free = entry.id not in self.operations and entry.id.removeprefix(prefix).isdigit()
             if is_free and entry.kind == "begun" and entry.id.startswith(prefix):
-                if is_own(entry):
+                if matches(entry):
                     return entry.id
-                left = entry.id if entry.id in self.task_ids else left
-        if left is None or next_id not in self.operations:
+                spare_id = entry.id if entry.id in self.task_ids else spare_id
+        if spare_id is None or next_id not in self.operations:
             return next_id
-        self.displaced.add(left)
-        return left
+        self.displaced.add(spare_id)
+        return spare_id
 
     def _defer_cancel(self, task: object, operation: Operation) -> bool:
-        """Defer a cancellation that the journal does not have, until the replay is over.
+        """Defer a cancellation that is not in the journal until the replay completes.
 
-        A replay has its own pace, so a timeout of asyncio can expire although it did not in the first run.
+        A replay runs at its own pace, so an asyncio timeout can expire even if it did not in the first run.
         """
         has_replayed = self.position >= self._recorded_length
         if has_replayed or operation.scope.is_closed or operation.id in self._closures:
@@ -260,26 +260,26 @@ class Replay:
         self._deferred[task] = operation
         return True
 
-    def was_patched(self, name: str, own: Place, outer: Sequence[Place]) -> bool:
+    def was_patched(self, name: str, next_place: Place, outer: Sequence[Place]) -> bool:
         """Return whether a branch takes the new path of a patch.
 
-        It does unless it has been further, and the first entry from there on was written without the patch.
-        The wait for a child may be its only trace. At its end a branch leaves no trace at all, but the
-        branches around it do when they go on.
+        It does, unless it already got further and the first entry from this place on lacks the patch. That
+        entry may be just a wait for a child. A branch leaves no record of its end, but its enclosing branches
+        record entries when they continue.
 
         Args:
-            own: The place of the branch's next step.
-            outer: Where each of the branches around it went on after it had started the inner one.
+            next_place: The place of the branch's next step.
+            outer: The place where each enclosing branch continued after starting the inner branch.
         """
-        entry, is_own = self._next_entry(self.recorded.values(), own, outer)
+        entry, in_branch = self._next_entry(self.recorded.values(), next_place, outer)
         if entry is None:
-            return not self._may_have_run_unrecorded(f"{own.prefix}{own.number:02}")
-        return name in entry.patches.split() or (not is_own and ELSEWHERE + name in entry.patches.split())
+            return not self._may_have_run_unrecorded(f"{next_place.prefix}{next_place.number:02}")
+        return name in entry.patches.split() or (not in_branch and ELSEWHERE + name in entry.patches.split())
 
-    def is_past(self, gid: str, own: Place, outer: Sequence[Place], scope: Scope) -> bool:
-        """Return whether an earlier execution has gone past a call of the workflow `gid`, unrecorded.
+    def is_past(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
+        """Return whether an earlier execution passed a call to the workflow `gid` without recording it.
 
-        The replay may then depend on the call's outcome, which therefore cannot come from the journal's end.
+        The replay may then depend on the call's outcome, so the outcome cannot be appended to the journal.
         """
         if gid in self.children_ahead:
             return True
@@ -287,20 +287,20 @@ class Replay:
             return False
         is_closed = any(each.id in self._closures for each in scope.outwards())
         steps = (each for each in self.recorded.values() if not self._is_undecided_race(each))
-        return is_closed or self._next_entry(steps, own, outer)[0] is not None
+        return is_closed or self._next_entry(steps, next_place, outer)[0] is not None
 
     def _is_undecided_race(self, entry: Entry) -> bool:
-        """Return whether an entry only says that the function waits for its branches, as it does now."""
+        """Return whether an entry only records a wait for branches that is still in progress."""
         return entry.type == "order" and entry.id in self.operations and entry.id not in self._has_result
 
     def _next_entry(
-        self, steps: Iterable[Entry], own: Place, outer: Sequence[Place]
+        self, steps: Iterable[Entry], next_place: Place, outer: Sequence[Place]
     ) -> tuple[Entry | None, bool]:
-        """Return the first recorded entry from a branch's place on, and whether it is of that branch."""
+        """Return the first recorded entry from `next_place` on, and whether it is in the same branch."""
         ahead = (each for each in steps if not (each.place and each.id in self.operations))
         entries = [*ahead, *self.children_ahead.values()]
         for entry in entries:
-            if own.precedes(entry.place or entry.id):
+            if next_place.precedes(entry.place or entry.id):
                 return entry, True
         for entry in entries:
             is_later = self._position_after(entry.seen) >= self.position
@@ -323,7 +323,7 @@ class Replay:
             )
 
     def close(self, scope: Scope, cause: int = -1) -> None:
-        """Close a scope, because the branch with the index `cause` has failed, or the function leaves it."""
+        """Close a scope, because the branch with index `cause` failed or the function left the scope."""
         if scope.id in self._closing:
             return
         recorded = self._closures.get(scope.id)
@@ -332,34 +332,34 @@ class Replay:
         self.schedule()
 
     def abandon(self, operation: Operation) -> None:
-        """Note that the function has cancelled its wait for an operation, as `asyncio.wait_for` does."""
+        """Record that the function cancelled its wait for an operation, as `asyncio.wait_for` does."""
         operation.scope.waiting.pop(operation.id, None)
         scope = Scope(operation.id)
         scope.is_left, scope.waiting = True, {operation.id: operation}
         if operation.is_running:
             self._effects.stop(operation, interrupt=True)
-        if operation.scope.is_closed:  # no step follows from this, and a replay may end the wait otherwise
+        if operation.scope.is_closed:  # no step depends on this, and a replay may end the wait differently
             self._cancel(operation)
         else:
             self.close(scope)
-            if self.inbox.put_back(operation.id):  # the message came together with the cancellation
+            if self.inbox.put_back(operation.id):  # the message arrived together with the cancellation
                 self._end_waits()
 
-    # --- what the execution does ----------------------------------------------------------------------------
+    # --- called by the execution ----------------------------------------------------------------------------
 
     def receive(self, entries: Sequence[Entry]) -> None:
-        """Take the next entries of the journal."""
+        """Process the next journal entries."""
         self._unread += entries
         if entries and not self._is_scheduled:
             self._advance()
 
     def give_up(self, operation: Operation) -> None:
-        """Note that a step that was stopped has ended without an outcome."""
+        """Record that a stopped step ended without an outcome."""
         operation.is_running = False
         self._resolve(operation, None)
 
     def discard(self) -> None:
-        """Hand over nothing more, and drop the operations, which refer to the function and its execution."""
+        """Stop delivering entries, and drop the operations, which reference the function and execution."""
         self._is_discarded = True
         for operation in self.operations.values():
             operation.scope.waiting.clear()
@@ -369,9 +369,9 @@ class Replay:
 
     def record_closures(self) -> None:
         """Append the closures on which the next entry may depend."""
-        left = [scope for scope in self._to_record if scope.is_left]
+        exited = [scope for scope in self._to_record if scope.is_left]
         self._to_record = [scope for scope in self._to_record if not scope.is_left]
-        for scope in left:
+        for scope in exited:
             self._closures_in_flight += 1
             seen = self._seen_at(scope.closed_at)
             self._effects.append(Entry("closed", scope.id, seen=seen, data=str(scope.cause)))
@@ -382,21 +382,21 @@ class Replay:
                 self._effects.append(Entry("unlock", lock_id, name=scope.id))
 
     def record_beginning(self, operation: Operation) -> None:
-        """Append the first entry of an operation, unless that is done."""
+        """Append an operation's first entry, unless it is already recorded."""
         if not operation.is_recorded:
             operation.is_recorded = True
             self._effects.append(operation.entry)
 
     def schedule(self) -> None:
-        """Go on in the next iteration of the event loop, after the tasks that are ready now."""
+        """Advance in the next event loop iteration, after the tasks that are ready now."""
         if not self._is_scheduled:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._advance)
 
-    # --- handing over ---------------------------------------------------------------------------------------
+    # --- delivery -------------------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Hand over entries until one wakes the function. After the last one, start the new steps."""
+        """Deliver entries until one wakes the function. After the last entry, start the new steps."""
         if self._is_discarded:
             return
         self._is_scheduled = False
@@ -422,7 +422,7 @@ class Replay:
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
-        """Start a step, or first record its beginning if it needs that, as any does after a closure."""
+        """Start a step, or first record its start if required, as it always is after a closure."""
         if operation.result.done():
             return
         if self._to_record or self._given_up_locks:
@@ -455,13 +455,13 @@ class Replay:
             case "pivot":
                 self.is_irreversible = True
                 self._resolve(self.operations[entry.id], entry)
-            case "timer" if entry.type == "timer":  # the timeout of a wait, which follows
+            case "timer" if entry.type == "timer":  # the timeout of the wait that follows
                 self._resolve(self.operations[entry.id], entry)
             case "wait":
                 self._waits[entry.id] = self.operations[entry.id]
             case "event" | "message":
                 self.inbox.add(position, entry)
-            case "granted" if entry.id in self.operations:  # or it is from before `continue_as_new`
+            case "granted" if entry.id in self.operations:  # otherwise it predates `continue_as_new`
                 self._resolve(self.operations[entry.id], entry)
             case "fired" if entry.id in self.operations:
                 self._fired.setdefault(entry.id, position)
@@ -477,12 +477,12 @@ class Replay:
             self._end_waits()
 
     def _hand_to(self, operation: Operation, position: int, entry: Entry) -> None:
-        """Hand over the beginning or the outcome of a step. Its first outcome counts."""
+        """Deliver a step's start or outcome. Only its first outcome counts."""
         if entry.kind in ("begun", "call"):
             operation.is_begun = True
             self._ready.append(operation)
             return
-        # The coordinator does not know of closures, and a replay could not wait for what it adds after one.
+        # The coordinator is unaware of closures, and a replay could not wait for entries it adds after one.
         if entry.id in self.outcomes or (entry.kind == "ended" and operation.scope.is_closed):
             return
         if entry.kind == "ended":
@@ -528,7 +528,7 @@ class Replay:
             self._to_record.append(scope)
 
     def _cancel(self, operation: Operation) -> None:
-        """End an operation of a closed scope. A step that is running, or was, keeps its outcome."""
+        """End an operation in a closed scope. A step that is or was running keeps its outcome."""
         if operation.is_running:
             self._effects.stop(operation, interrupt=False)
         elif operation.id not in self._has_result:
@@ -552,7 +552,7 @@ class Replay:
         return seen
 
     def _may_have_run_unrecorded(self, step_id: str) -> bool:
-        """Return whether a worker that kept no journal may have begun a step."""
+        """Return whether a worker that kept no journal may have started a step."""
         return False
 
     def _close_when_due(self, scope: Scope) -> None:
@@ -560,7 +560,7 @@ class Replay:
 
 
 def _branches_of(step_id: str) -> Iterator[str]:
-    """Yield the ids of the concurrent branches that a step is in: 03 and 03.02 for the step 03.02.01."""
+    """Yield the ids of the concurrent branches that contain a step: 03 and 03.02 for the step 03.02.01."""
     end = step_id.find(".")
     while end >= 0:
         yield step_id[:end]

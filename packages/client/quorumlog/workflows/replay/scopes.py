@@ -16,43 +16,43 @@ Result = TypeVar("Result")
 
 
 class Place(NamedTuple):
-    """A place in a branch: before the step with this number."""
+    """A position in a branch, just before the step with this number."""
 
     prefix: str
-    """What the ids of the branch's steps begin with."""
+    """The prefix of the branch's step ids."""
     number: int
 
     def precedes(self, step_id: str, *, in_tasks: bool = True) -> bool:
-        """Return whether a step is at this place or later in the branch, or in a branch that begins there.
+        """Return whether a step is at this place or later in the branch, or in a branch that starts there.
 
         Without `in_tasks`, only the first step of a task counts. An id that is derived from a child's
         (`Branch.note_child`) has no place.
         """
-        found = re.match(r"(\d{2,6})($|[.-])", step_id.removeprefix(self.prefix))
-        if found is None or not step_id.startswith(self.prefix):
+        match = re.match(r"(\d{2,6})($|[.-])", step_id.removeprefix(self.prefix))
+        if match is None or not step_id.startswith(self.prefix):
             return False
-        return int(found[1]) >= self.number and (in_tasks or found[2] != "-")
+        return int(match[1]) >= self.number and (in_tasks or match[2] != "-")
 
 
 class Work(NamedTuple):
-    """What a step does."""
+    """The executable part of a step: its action, compensation and retry settings."""
 
     action: Callable[[], Awaitable[Any]]
     returns: Any = Any
-    """The annotation of its result."""
+    """The type annotation of the result."""
     undo: Callable[[str, bool], Awaitable[Any]] | None = None
-    """The compensation. It gets the step's result as JSON, and whether the step has succeeded."""
+    """The compensation, called with the step's result as JSON and whether the step succeeded."""
     only_waits: bool = False
-    """Whether it has no effect, so that it can be interrupted at any time."""
+    """Whether the action has no effect, and so can be interrupted at any time."""
     retry: Retry = FOREVER
     timeout_s: float | None = None
     """The timeout of each attempt."""
     look_up: Callable[[], Awaitable[object]] | None = None
-    """Asks its barrier, without any effect. Raises Refused unless that has the step as done."""
+    """Queries the step's barrier without side effects. Raises Refused unless the step is recorded as done."""
 
 
 class _Result(asyncio.Future[Entry | None]):
-    """A future whose cancellation can be deferred. The task that awaits it then goes on waiting."""
+    """A future whose cancellation can be deferred. The task that awaits it then keeps waiting."""
 
     defer_cancel: Callable[[], bool] | None = None
 
@@ -62,51 +62,51 @@ class _Result(asyncio.Future[Entry | None]):
 
 
 class Operation:
-    """A step, call, timer, wait or lock that the function has asked for."""
+    """A step, call, timer, wait or lock that the function requested."""
 
     def __init__(self, entry: Entry, scope: Scope, work: Work | None = None) -> None:
         self.entry = entry
-        """Its first entry in the journal: one of `ASKED_KINDS`."""
+        """The operation's first journal entry, one of `ASKED_KINDS`."""
         self.id = entry.id
         self.scope = scope
         self.work = work
         self.context: Context | None = copy_context() if work else None
-        """The context variables with which its work runs."""
+        """The context in which the work runs."""
         self.result = _Result()
-        """What the function gets: the entry that ends it, or None if its scope was closed first."""
+        """Resolves to the entry that ends the operation, or to None if its scope was closed first."""
         self.is_begun = False
-        """Whether the journal says that it has begun."""
+        """Whether the journal records that the operation started."""
         self.is_recorded = False
-        """Whether its first entry is in the journal, or on its way there."""
+        """Whether its first entry is in the journal, or is being written."""
         self.is_running = False
-        """Whether this worker is executing it, or its outcome is on its way to the journal."""
+        """Whether this worker is executing it, or its outcome is being written to the journal."""
         self.may_have_run = False
-        """Whether an attempt may have had an effect, even if no outcome says so."""
+        """Whether an attempt may have had an effect, even if no outcome records that."""
         self.attempts = 0
-        """How many attempts the journal has. Only a step with a limit records more than its first."""
+        """The number of recorded attempts. Only a step with a limit records more than the first."""
         self.function: Callable[..., Any] | None = None
         """The function of a step or a transaction."""
         self.is_recorded_at_once = False
-        """Whether its beginning is recorded although it need not wait for that."""
+        """Whether its start is recorded immediately, although it runs without waiting for the write."""
         self.undo_needs_result = False
         self.twin: Entry | None = None
-        """If it has changed places with another step: that one's outcome (`divergence.py`)."""
+        """The outcome of the step with which this step was swapped, if any (`divergence.py`)."""
 
     @property
     def needs_record(self) -> bool:
-        """Whether it may run only once the journal says so: to be compensated, to count its attempts, or to
-        keep its id. That is the key of its barrier, which a patch could otherwise give to another step."""
+        """Whether the operation must be recorded before it runs, so that it can be compensated, count its
+        attempts, or keep its id. The id is its barrier's key, which a patch could give to another step."""
         work, has_barrier = self.work, self.entry.type in ("transaction", "post")
         return work is None or work.undo is not None or work.retry.attempts is not None or has_barrier
 
 
 class Lock(NamedTuple):
-    """The keys that a function has asked to lock."""
+    """A function's request to lock a set of keys."""
 
     keys: frozenset[str]
     scope: Scope
     token: int = 0
-    """Its fencing token, once it has them."""
+    """The fencing token, once the lock is granted."""
 
     @property
     def is_given_up(self) -> bool:
@@ -119,18 +119,18 @@ class Scope:
     def __init__(self, scope_id: str, parent: Scope | None = None, branches: tuple[str, ...] = ()) -> None:
         self.id = scope_id
         self.branches = branches
-        """The prefixes of the ids of its steps."""
+        """The prefixes of its step ids."""
         self.waiting: dict[str, Operation] = {}
         """Its operations that have no result yet."""
         self.is_closed: bool = parent is not None and parent.is_closed
         self.closed_at = 0
         """The position in the journal at which it was closed."""
         self.cause = -1
-        """The index of the branch whose failure has closed it; -1 if none has."""
+        """The index of the branch whose failure closed the scope, or -1."""
         self.is_left = False
-        """Whether the function has moved on past it. Only then may something depend on its being closed."""
+        """Whether the function has left the scope. Only then can anything depend on its closure."""
         self.timers: list[str] = []
-        """The timers that its closing has made useless."""
+        """The timers made obsolete by closing the scope."""
         self._parent = parent
         self._inner: dict[Scope, None] = {}
         self._closing: asyncio.Future[None] | None = None
@@ -138,7 +138,7 @@ class Scope:
             parent._inner[self] = None
 
     def outwards(self) -> Iterator[Scope]:
-        """Yield this scope, and those around it."""
+        """Yield this scope and its enclosing scopes."""
         scope: Scope | None = self
         while scope is not None:
             yield scope
@@ -152,7 +152,7 @@ class Scope:
                 yield from inner.unfinished()
 
     def close(self) -> Iterator[Operation]:
-        """Close it and the scopes inside it, and yield their operations that have no result."""
+        """Close this scope and its inner scopes, and yield their unfinished operations."""
         self.is_closed = True
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
@@ -161,7 +161,7 @@ class Scope:
             yield from inner.close()
 
     def forget(self) -> None:
-        """Detach it from its parent, once all its branches have ended."""
+        """Detach the scope from its parent once all its branches have ended."""
         if self._parent is not None and not (self.waiting or self._inner):
             self._parent._inner.pop(self, None)
 

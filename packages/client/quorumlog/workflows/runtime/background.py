@@ -1,4 +1,4 @@
-"""The event loop, in a thread of its own, on which the blocking workers and clients of a process run."""
+"""The background event loop thread on which a process's blocking workers and clients run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _FORK_CALLBACKS: Final[set[WeakMethod[Callable[[], None]]]] = set()
 def after_fork(callback: Callable[[], None]) -> None:
     """Call the method `callback` in each forked child, which inherits none of this process's threads.
 
-    This does not keep its object alive: a program may create a client for each request.
+    The method's object is held weakly, since a program may create a client for each request.
     """
     _FORK_CALLBACKS.add(WeakMethod(callback, _FORK_CALLBACKS.discard))
 
@@ -67,7 +67,7 @@ def begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
 
 
 def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False) -> Result:
-    """Run a request on the event loop, and block until its result is there.
+    """Run a request on the event loop, and block until its result is ready.
 
     If the caller is a workflow function, its own task awaits the request, as for an async function.
     """

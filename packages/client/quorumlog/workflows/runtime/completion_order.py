@@ -1,9 +1,9 @@
-"""The order in which the branches of `as_finished` finish. It follows the journal, and not their threads.
+"""Orders the completion of `as_finished` branches by the journal rather than by thread timing.
 
-An async branch gets an entry and runs to its end before the next entry is handed over. A blocking branch
-computes in a thread, while later entries wake its rivals. So each branch has a logical clock, which ticks
-when the branch is woken and stands still while it computes. The branch with the earliest end wins, and a
-result is held back for as long as a branch that was woken earlier is still computing.
+An async branch receives an entry and finishes running before the next entry is delivered. A blocking branch
+computes in a thread while later entries wake its competitors. Each branch therefore has a logical clock,
+which ticks when the branch is woken and stops while it computes. The branch with the earliest end wins, and a
+result is held back while any branch that was woken earlier is still computing.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class LogicalClock:
     def __init__(self, changed: asyncio.Event, parent: LogicalClock | None) -> None:
         """Create a clock that sets `changed` whenever its `earliest_end` may have changed."""
         self.time = 0
-        """When the branch was last woken; 0 if it has not waited yet."""
+        """The time at which the branch was last woken, or 0 if it has not waited yet."""
         self.has_ended = False
         self._changed = changed
         self._parent = parent
@@ -53,7 +53,7 @@ class LogicalClock:
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Stand still during the block, in which the branch's thread runs."""
+        """Stop the clock during the block, while the branch's thread runs."""
         self._tick()
         self._is_computing = True
         try:
@@ -65,7 +65,7 @@ class LogicalClock:
 
     @contextmanager
     def joining(self, branches: Sequence[LogicalClock]) -> Iterator[None]:
-        """Wait for inner branches during the block. That ends at the time at which the last of them does."""
+        """Wait for inner branches during the block, and advance the clock to the latest of their times."""
         self._tick()
         self._joined = branches
         try:
@@ -89,7 +89,7 @@ class LogicalClock:
                 self.time = next(_TICKS)
 
     def _resume(self) -> None:
-        """Keep the time until the task next yields to the event loop. A call that does not is no wait."""
+        """Hold the time until the task next yields to the event loop. Only a yield counts as a wait."""
         self._is_running = True
         asyncio.get_running_loop().call_soon(self._suspend)
 
@@ -107,11 +107,11 @@ class LogicalClock:
 
 
 CLOCK: Final[ContextVar[LogicalClock | None]] = ContextVar("clock", default=None)
-"""The current branch's clock. The workflow's own function competes with no branch, and needs none."""
+"""The current branch's clock. The workflow function itself has no competitors, and needs none."""
 
 
 class CompletionQueue:
-    """A queue of the indexes of concurrent branches, in the order of the logical times of their ends."""
+    """A queue of the indexes of concurrent branches, ordered by their logical end times."""
 
     def __init__(self, branches: int) -> None:
         self._changed = asyncio.Event()
@@ -130,5 +130,5 @@ class CompletionQueue:
         return heapq.heappop(self._ended)[1]
 
     def _may_end_before(self, time: int) -> bool:
-        """Return whether a running branch may end before `time`. One that has never waited does not count."""
+        """Return whether a running branch may end before `time`, ignoring branches that never waited."""
         return any(0 < clock.earliest_end < time for clock in self.clocks if not clock.has_ended)

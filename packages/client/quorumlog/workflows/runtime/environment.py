@@ -1,8 +1,8 @@
-"""The real environment of a worker: the wall clock, threads and other services.
+"""A worker's real environment: the wall clock, threads and other services.
 
-Step functions may block, so they run in a thread pool. Only a limited number run concurrently. But a step may
-wait for other steps, by running a child workflow or calling a service that does. So a waiting step gives up
-its slot, and the pool cannot deadlock.
+Step functions may block, so they run in a thread pool with limited concurrency. A step may itself wait for
+other steps, by running a child workflow or calling a service that does. To keep the pool from deadlocking, a
+waiting step gives up its slot.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from ..signals import Gone
 Result = TypeVar("Result")
 
 AT_ONCE_MAX: Final = 32
-"""Concurrent steps. Most need a database connection, and databases limit those."""
+"""The limit on concurrent steps. Most need a database connection, and databases limit connections."""
 STEP_S: Final = 5.0
 """A step that takes longer is assumed to be waiting, and gives up its slot."""
 IDLE_S: Final = 10.0
 """How long an idle thread lives."""
 
 REMEMBERED_WORKFLOWS_MAX: Final = 10_000
-"""Workflows whose application is remembered. That matters only in a process with several applications."""
+"""The most workflows whose application is remembered. This matters only with several applications."""
 
 
 class RealEnvironment:
@@ -87,13 +87,13 @@ class StepThreads:
         self._slots = asyncio.Semaphore(AT_ONCE_MAX)
         self._is_closed = False
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
-        """The queues of idle threads. Threads are reused because Django, for one, keeps a connection in
-        each."""
+        """The queues of idle threads. Threads are reused because Django, for example, keeps a connection per
+        thread."""
 
     def close(self) -> None:
-        """Start no further function."""
+        """Prevent any further functions from starting."""
         self._is_closed = True
-        self._slots.release()  # wakes the waiters, one after the other
+        self._slots.release()  # wakes the waiters one by one
 
     async def call(self, function: Callable[[], Result]) -> Result:
         """Run a function in a thread, and return its result. Raises Gone if the pool closes before it starts.
@@ -133,7 +133,7 @@ class StepThreads:
                 ended.set_result(context.run(_call, function))
             except BaseException as error:
                 if not isinstance(error, Exception) or isinstance(error, StopIteration | CancelledError):
-                    # It would end the event loop, or a coroutine there.
+                    # This error would terminate the event loop or one of its coroutines.
                     error = RuntimeError(f"a step has raised {type(error).__name__}: {error}")
                 ended.set_exception(error)
 
@@ -141,7 +141,7 @@ class StepThreads:
             work = self._idle.pop()
         except IndexError:
             work = SimpleQueue()
-            # A program may end while steps run. The next worker retries them.
+            # The program may exit while steps are running. The next worker retries them.
             Thread(target=self._work, args=[work], daemon=True, name="step").start()
         work.put(run)
         return ended
@@ -166,7 +166,7 @@ def _call(function: Callable[[], Result]) -> Result:
 
 
 def _untimed() -> AbstractContextManager[None]:
-    """Keep the wait for a thread from counting against the timeout of a step."""
+    """Exclude the wait for a thread from the step's timeout."""
     caller = CALLER.get()
     return caller.timeout.suspended() if isinstance(caller, Attempts) and caller.timeout else nullcontext()
 
@@ -181,8 +181,8 @@ class _Step:
         self._is_cancelled = False
 
     def release_slot(self) -> None:
-        leave, self._release_slot = self._release_slot, lambda: None
-        leave()
+        release, self._release_slot = self._release_slot, lambda: None
+        release()
 
     def waits_for(self, future: Future[Any]) -> None:
         self._loop.call_soon_threadsafe(self.release_slot)
@@ -207,7 +207,7 @@ _THREAD: Final = _ThreadState()
 def may_wait_for(future: Future[Result]) -> Future[Result]:
     """Return `future`, and tie it to the step that runs in this thread, if any.
 
-    That step gives up its slot, and cancelling it cancels the future.
+    The step gives up its slot, and cancelling the step cancels the future.
     """
     if _THREAD.step is not None:
         _THREAD.step.waits_for(future)
@@ -215,7 +215,7 @@ def may_wait_for(future: Future[Result]) -> Future[Result]:
 
 
 class Applications:
-    """Remembers which Flask application has started a workflow. It keeps nothing of the request."""
+    """Records which Flask application started each workflow, without retaining the request."""
 
     def __init__(self) -> None:
         self._lock = Lock()
@@ -224,7 +224,7 @@ class Applications:
         self._has_several = False
 
     def note(self, gid: str = "") -> None:
-        """Note the current application, if there is one, and that it starts the workflow `gid`."""
+        """Record the current application, if any, as the starter of the workflow `gid`."""
         if (application := current_application()) is None:
             return
         with self._lock:
@@ -236,16 +236,16 @@ class Applications:
                 self._by_gid.popitem(last=False)
 
     def of(self, gid: str) -> Any:
-        """Return a workflow's application, or None. One that was started elsewhere gets the only one."""
+        """Return a workflow's application. If it started elsewhere, return the sole application or None."""
         return self._by_gid.get(gid, None if self._has_several else self._first)
 
 
 APPLICATIONS: Final[ContextVar[Applications | None]] = ContextVar("applications", default=None)
-"""The current worker's applications. None if it was opened in an application context, which then counts."""
+"""The current worker's applications, or None if it uses the application context in which it was opened."""
 
 
 def request_scope() -> AbstractContextManager[None]:
-    """Run a block with usable connections of Django, and in a new context of the workflow's application."""
+    """Run a block with usable Django connections, in a new context of the workflow's application."""
     applications, caller = APPLICATIONS.get(), CALLER.get()
     if applications is None or caller is None:
         return scopes.request_scope()

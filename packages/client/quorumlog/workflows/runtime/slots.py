@@ -37,15 +37,15 @@ class Slots:
         self._free = number
         """Negative while slots are lent."""
         self._waiting: Counter[str] = Counter()
-        """The workflows that wait for others. One may wait for several."""
+        """The workflows that are waiting for others, with the number of waits of each."""
         self._awaited: Counter[str] = Counter()
-        """The workflows that they wait for."""
+        """The workflows being waited for."""
         self._queue: dict[str, asyncio.Event] = {}
         self._awaited_queue: dict[str, asyncio.Event] = {}
 
     @property
     def next_in_queue(self) -> str:
-        """The workflow that gets the next slot; "" if none waits for one."""
+        """The workflow that gets the next slot, or "" if the queues are empty."""
         return next(iter(self._awaited_queue or self._queue), "")
 
     @asynccontextmanager
@@ -58,7 +58,7 @@ class Slots:
         try:
             await turn.wait()
             _RUNNING.set(gid)
-            _IS_TRANSACTION.set(False)  # the context was copied from whoever started it
+            _IS_TRANSACTION.set(False)  # the context was copied from the starter
             yield
         finally:
             self._queue.pop(gid, None)

@@ -1,13 +1,13 @@
-"""Runs a blocking workflow function as a coroutine: it has its own thread, and the event loop awaits for it.
+"""Runs a blocking workflow function as a coroutine: it has its own thread, and a task awaits on its behalf.
 
     the thread                                  the task that runs it
     ------------------------------------------  ---------------------------------------------------------
     computes                                    waits for a message
-    `wait(coroutine)`: sends that, and blocks   awaits the coroutine, and replies with its result or error
-    returns                                     returns the same
+    `wait(coroutine)`: sends it, and blocks     awaits the coroutine, and replies with its result or error
+    returns                                     returns the same result
 
-So the engine always runs on the event loop, whichever kind of function the workflow is. The task follows the
-thread's context variables, so that steps and branches inherit them as from an async function.
+The engine thus always runs on the event loop, for both kinds of workflow function. The task mirrors the
+thread's context variables, so that steps and branches inherit them as they would from an async function.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Result = TypeVar("Result")
 
 
 class ThreadMessage(NamedTuple):
-    """A message from the thread: what to await, or None when it has ended and `answer` holds its result."""
+    """A message from the thread: an awaitable, or None once the thread has put its result in `answer`."""
 
     waits_for: Awaitable[Any] | None
     answer: Future[Any]
@@ -38,7 +38,7 @@ class Channel:
         self._next = first
 
     def wait(self, waits_for: Awaitable[Result]) -> Result:
-        """Have the event loop await something, and block until its result is there."""
+        """Have the event loop await something, and block until its result is ready."""
         answer: Future[Result] = Future()
         self.send(waits_for, answer)
         return answer.result()
@@ -56,12 +56,12 @@ _THREAD: Final = _ThreadState()
 
 
 def current_channel() -> Channel | None:
-    """Return the channel of the current thread, if that runs a workflow function."""
+    """Return the current thread's channel, if the thread runs a workflow function."""
     return _THREAD.channel
 
 
 class _Mirror:
-    """Applies the changes that a thread makes to its context variables to those of the current task."""
+    """Copies a thread's context variable changes to the current task."""
 
     def __init__(self) -> None:
         self._last = copy_context()
@@ -96,13 +96,13 @@ async def in_thread(
             ended.set_exception(error)
         channel.send(None, ended)
 
-    # A program may end while workflows wait. The next worker resumes them.
+    # The program may exit while workflows are waiting. The next worker resumes them.
     Thread(target=copy_context().run, args=[run], daemon=True, name="workflow").start()
     next_message = first
     while True:
         try:
             message = await listen(next_message)
-        except BaseException:  # this task is cancelled: so is whatever the thread does next
+        except BaseException:  # this task is cancelled, so cancel whatever the thread does next
             next_message.add_done_callback(_cancel)
             raise
         next_message = message.next
@@ -117,7 +117,7 @@ async def in_thread(
 
 
 def _cancel(future: Future[ThreadMessage]) -> None:
-    """Answer every further message with CancelledError, so that an abandoned thread ends."""
+    """Answer every further message with CancelledError, so that an abandoned thread exits."""
     message = future.result()
     if message.waits_for is not None:
         message.next.add_done_callback(_cancel)

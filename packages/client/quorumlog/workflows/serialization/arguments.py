@@ -1,12 +1,12 @@
-"""Encodes the arguments and results of workflows and steps, by the annotations of their functions.
+"""Encodes the arguments and results of workflows and steps according to their functions' annotations.
 
-Arguments also have a *canonical form*: one JSON form for all the ways to write equal ones. Two starts are the
-same if their function gets equal arguments. Tombstones and barriers have only hashes to compare, so they keep
-the hash of this form beside that of the arguments as written (ADR 0048). It leaves out parameters and fields
-that have their defaults, and writes equal numbers and instants alike.
+Arguments also have a *canonical form*, a single JSON form shared by all equal values. Two starts are the same
+if their function receives equal arguments. Tombstones and barriers can compare only hashes, so they store the
+hash of this form alongside the hash of the arguments as written (ADR 0048). The form omits parameters and
+fields that have their default values, and normalizes numbers and instants.
 
-An argument gets a canonical form only if that decodes to an equal value. Hashes of it are stored for months,
-so the rules are fixed.
+An argument has a canonical form only if the form decodes to an equal value. Its hashes are stored for months,
+so these rules must not change.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ _EXPONENT_MAX: Final = 30
 _to_json: Final = partial(to_json, what="an argument of a workflow")
 
 
-def check_name(name: object, what: str, characters_max: int = EVENT_NAME_CHARACTERS_MAX) -> None:
-    """Raise ValueError unless the coordinator accepts a name. `what` is its meaning, for the message."""
+def check_name(name: object, subject: str, characters_max: int = EVENT_NAME_CHARACTERS_MAX) -> None:
+    """Raise ValueError unless the coordinator accepts `name`. `subject` describes it in the message."""
     if not (isinstance(name, str) and 0 < len(name) <= characters_max and name.isprintable()):
-        raise ValueError(f"{what} must be a string of 1 to {characters_max} printable characters")
+        raise ValueError(f"{subject} must be a string of 1 to {characters_max} printable characters")
 
 
 class HasFunction:
@@ -64,7 +64,7 @@ class HasFunction:
 
 
 def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Callable[..., Any]:
-    """Return the function of a workflow, or its name if only that is given. Raises TypeError."""
+    """Return a workflow's function, or its name if only a name is given. Raises TypeError."""
     if isinstance(workflow, HasFunction):
         return workflow.function
     if not (isinstance(workflow, str) or hasattr(workflow, "__name__")):
@@ -75,7 +75,7 @@ def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Calla
 
 
 def workflow_of(function: Callable[..., Any]) -> HasFunction | None:
-    """Return the workflow of which a function is a method, such as `pack` for `pack.run`."""
+    """Return the workflow that a method is bound to, such as `pack` for `pack.run`."""
     owner = getattr(_method_of(function), "__self__", None)
     return owner if isinstance(owner, HasFunction) else None
 
@@ -96,13 +96,13 @@ def step_result_type(function: Callable[..., Any]) -> Any:
     return result_type(function)
 
 
-def undo_result_type(undo: Callable[..., Any], of_step: Any) -> Any:
-    """Return the type in which a compensation gets its step's result: its own annotation, or the step's.
+def undo_result_type(undo: Callable[..., Any], step_type: Any) -> Any:
+    """Return the type of a compensation's `result`: its own annotation, or else the step's.
 
-    Only a compensation that asks for a pydantic model gets one. Others may rely on getting a dict.
+    A compensation receives a pydantic model only if it declares one. Others may rely on receiving a dict.
     """
-    own = parameter_types(undo).get("result", Any)
-    return of_step if own is Any and not has_model(of_step) else own
+    declared = parameter_types(undo).get("result", Any)
+    return step_type if declared is Any and not has_model(step_type) else declared
 
 
 def encode_progress(value: Any) -> str:
@@ -114,14 +114,14 @@ def encode_progress(value: Any) -> str:
 
 
 def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
-    """Stands for a workflow function of which only the name is known."""
+    """A placeholder for a workflow function that is known only by name."""
 
 
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the arguments of a workflow, those after `run`, as JSON: `[[positional...], {named...}]`.
+    """Return a workflow's arguments after `run` as JSON: `[[positional...], {named...}]`.
 
-    Every way to start a workflow calls this. If `to_stored` has corrections for any, a third item has those
-    of each, by position or name.
+    Every workflow start goes through this function. If `to_stored` produces any corrections, a third item
+    holds them, keyed by argument position or name.
 
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
@@ -145,17 +145,17 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
 
 def _encode_untyped(value: Any) -> Any:
     """Return an argument as parsed JSON, for a worker whose annotations the caller cannot see."""
-    what = "an argument of a workflow that is given by its name"
-    text = to_json(value, what)
+    subject = "an argument of a workflow that is given by its name"
+    text = to_json(value, subject)
     try:
-        check_models(value, what)
+        check_models(value, subject)
     except NotStorable as error:
         raise NotStorable(f'{error}. Or pass `model.model_dump(mode="json")`') from None
     return json.loads(text)
 
 
 def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any], dict[str, Any]]:
-    """Return the positional and named arguments that `encode_arguments` has stored. Raises InvalidValue."""
+    """Return the positional and named arguments that `encode_arguments` stored. Raises InvalidValue."""
     return _read_arguments(function, text, lambda written, decode: decode(written))
 
 
@@ -167,14 +167,14 @@ def _read_arguments(
     corrections = dict(*rest)
 
     def convert(written: Any, key: str, name: str, annotation: Any) -> Any:
-        own = corrections.get(key, ())
-        return read(written, lambda form: from_stored(join_stored(json.dumps(form), own), annotation))
+        fixes = corrections.get(key, ())
+        return read(written, lambda form: from_stored(join_stored(json.dumps(form), fixes), annotation))
 
     return _map_arguments(function, args, kwargs, convert)
 
 
 def hashes_of_start(gid: str, name: str, function: Callable[..., Any], text: str) -> dict[str, str]:
-    """Return the fields of a start that identify its encoded arguments (`_protocol/starts.py`)."""
+    """Return the start request fields that identify the encoded arguments (`_protocol/starts.py`)."""
 
     def digest(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         return payload_digest(gid, [(name, json.dumps([blank_credentials(function, args), kwargs]))])
@@ -194,14 +194,14 @@ def canonical_arguments(function: Callable[..., Any], text: str) -> tuple[Sequen
 
 
 def blank_credentials(function: Callable[..., Any], args: Sequence[Any]) -> list[Any]:
-    """Replace the positional arguments that are named like credentials. Their JSON lacks the names."""
+    """Blank the positional arguments that are named like credentials, since their JSON has no names."""
     names = chain(parameters_of(function).positional[1:], repeat(""))
     return [None if is_left_out(name) else value for value, name in zip(args, names, strict=False)]
 
 
 def _normalized(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
     args, kwargs, *_ = json.loads(text)
-    if kwargs:  # positional where possible, as a caller who has only the name passes them
+    if kwargs:  # prefer positional, like a caller that knows only the function's name
         with suppress(TypeError):
             bound = signature_of(function).bind(None, *args, **kwargs)
             args, kwargs = bound.args[1:], bound.kwargs
@@ -209,7 +209,7 @@ def _normalized(function: Callable[..., Any], text: str) -> tuple[Sequence[Any],
 
 
 def are_equal_arguments(function: Callable[..., Any], first: str, second: str) -> bool:
-    """Return whether a function gets the same from two encoded calls, once its defaults are filled in."""
+    """Return whether two encoded calls pass equal arguments to a function, after applying defaults."""
 
     def bound(text: str) -> dict[str, Any]:
         args, kwargs = decode_arguments(function, text)
@@ -245,7 +245,7 @@ def _map_arguments(
 
 
 class Argument(NamedTuple):
-    """An argument as the function gets it, and in its canonical form."""
+    """An argument's decoded value and its canonical form."""
 
     value: Any
     form: Any
@@ -286,9 +286,9 @@ def canonical_call(
 
 class _Writer(NamedTuple):
     keeps_tags: bool
-    """Whether fields of a `Literal` type stay. They may be all that tells the classes of a union apart."""
+    """Whether to keep `Literal` fields, which may be all that distinguishes the classes of a union."""
     keeps_generated: bool = False
-    """Whether uncompared fields with a factory stay. Decoding would call it, and it may be a counter."""
+    """Whether to keep uncompared fields with a factory. Decoding would call it, and it may be a counter."""
 
     def write(self, value: Any) -> Any:
         if value is None or type(value) in (str, int, bool):
@@ -325,7 +325,7 @@ class _Writer(NamedTuple):
 
     def _keeps(self, value: Any, name: str) -> bool:
         field = _field(value, name)
-        if not getattr(field, "compare", True):  # a required one stays, since the form must decode
+        if not getattr(field, "compare", True):  # keep a required field, since the form must decode
             return field.default is field.default_factory is dataclasses.MISSING
         if self.keeps_tags:
             annotation = field.annotation if is_model(value) else parameter_types(value.__init__).get(name)
@@ -337,14 +337,14 @@ class _Writer(NamedTuple):
 def _generated_fields(value: Any) -> dict[str, Any]:
     """Return the uncompared fields with a factory. They are not reduced, so they decode as they did."""
     kind: type = type(value)
-    found = {}
+    generated = {}
     for name in field_names(kind):
         field = _field(value, name)
         factory = field.default_factory
         if not (getattr(field, "compare", True) or factory is dataclasses.MISSING or _is_constant(factory)):
             _check_ignored(value, name)
-            found[name] = getattr(value, name)
-    return found
+            generated[name] = getattr(value, name)
+    return generated
 
 
 def _check_ignored(value: Any, name: str) -> None:
@@ -360,7 +360,7 @@ def _field(value: Any, name: str) -> Any:
 
 
 def _has_default(value: Any, name: str) -> bool:
-    """Return whether a field has a constant default. A factory such as `date.today` gives none."""
+    """Return whether a field is set to a constant default. Factories like `date.today` do not count."""
     kind, item = type(value), getattr(value, name)
     if isinstance(value, tuple):
         return bool(item == kind._field_defaults.get(name, dataclasses.MISSING))
@@ -372,7 +372,7 @@ def _has_default(value: Any, name: str) -> bool:
 
 
 def _is_constant(factory: object) -> bool:
-    """Return whether a factory is like `list` or `lambda: ["mail"]`, which can read and change nothing."""
+    """Return whether a factory is like `list` or `lambda: ["mail"]`, which cannot read or change state."""
     if isinstance(factory, FunctionType):
         return uses_only_literals(factory)
     return (get_origin(factory) or factory) in _CONSTANT_FACTORIES

@@ -1,4 +1,4 @@
-"""Records why a step was refused or has failed, and restores the exception from the journal."""
+"""Records why a step was refused or failed, and restores the exception from the journal."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from ..signals import Cancelled, Halted
 
 TEXT_CHARACTERS_MAX: Final = 10_000
 
-# Among the attributes of a refusal.
+# Reserved keys among the stored attributes of a refusal.
 _TYPED: Final = "<typed>"
-"""The attributes that JSON would change: the name of each one's standard type or "", and its stored form."""
+"""The attributes that JSON would change, each with its standard type's name (or "") and its stored form."""
 _LOST: Final = "<lost>"
-"""The attributes that were not stored, and for which the class has a default."""
+"""The attributes that were not stored but have a class-level default."""
 _BASES: Final = "<bases>"
-"""The modules and names of the classes between this one and `Refused`."""
+"""The modules and names of the classes between the refusal's class and `Refused`."""
 
 
 def text_of(error: BaseException) -> str:
@@ -33,7 +33,7 @@ def text_of(error: BaseException) -> str:
 
 
 def describe_bug(error: BaseException) -> str:
-    """Return the class and message of an error. For a group, those of its first member that is a bug."""
+    """Return the class and message of an error. For a group, describe the first member that is a bug."""
     if isinstance(error, BaseExceptionGroup):
         return describe_bug(min(error.exceptions, key=lambda each: reason_to_roll_back(each) is not None))
     return f"{type(error).__name__}: {redact(text_of(error))}"
@@ -51,7 +51,7 @@ def reason_to_roll_back(error: BaseException) -> str | None:
 
 
 def encode_class(error: Exception) -> str:
-    """Return the class of a refusal with the attributes that can be stored; "" for `Refused` itself.
+    """Encode a refusal's class and storable attributes. Return "" for `Refused` itself.
 
     Raises Halted for a class that `decode_refusal` could not find.
     """
@@ -72,21 +72,21 @@ def encode_class(error: Exception) -> str:
 
 def _encode_attributes(error: Refused) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    room = TEXT_CHARACTERS_MAX
+    budget = TEXT_CHARACTERS_MAX
     for name, value in {"args": error.args, **vars(error)}.items():
         type_name, text = _encode_attribute(name, value)
-        if not text or len(text) > room:
+        if not text or len(text) > budget:
             if name != "args" and hasattr(type(error), name):
                 fields.setdefault(_LOST, []).append(name)
         elif type_name is None:
-            fields[name], room = json.loads(text), room - len(text)
+            fields[name], budget = json.loads(text), budget - len(text)
         else:
-            fields.setdefault(_TYPED, {})[name], room = [type_name, text], room - len(text)
+            fields.setdefault(_TYPED, {})[name], budget = [type_name, text], budget - len(text)
     return fields
 
 
 def _encode_attribute(name: str, value: Any) -> tuple[str | None, str]:
-    """Return an attribute as `_TYPED` has it, with None for the type if it is JSON, or "" for the text."""
+    """Return an attribute as in `_TYPED`. The type is None for plain JSON; the text is "" if unstorable."""
     with suppress(NotStorable):
         return None, to_json(value, name, Any)
     type_name = type(value).__name__ if type(value) in STANDARD_TYPES.values() else ""
@@ -119,14 +119,14 @@ def decode_refusal(entry: Entry) -> Refused:
 
 
 def _create(kind: type[Refused], args: tuple[Any, ...], attributes: dict[str, Any]) -> Refused:
-    error = kind.__new__(kind)  # its constructor may take other arguments than it keeps
+    error = kind.__new__(kind)  # the constructor's arguments may differ from `args`
     object.__setattr__(error, "args", args)  # it may be a frozen dataclass
     vars(error).update(attributes)
     return error
 
 
 class _RecordedMessage:
-    """A mixin for a refusal whose own `__str__` needs attributes that the journal does not have."""
+    """A mixin for a refusal whose own `__str__` needs attributes that are not in the journal."""
 
     _recorded_message: str
 
@@ -141,7 +141,7 @@ def _with_message(kind: type[Refused]) -> type[Refused]:
 
 
 def failure_fields(error: Exception) -> dict[str, Any]:
-    """Return the fields of the entry for a step whose last attempt has ended with `error`."""
+    """Return the entry fields for a step whose last attempt failed with `error`."""
     kind = type(error)
     return {
         "kind": "failed",
@@ -159,7 +159,7 @@ def decode_failure(entry: Entry) -> StepFailed:
 
 
 def _restore(kind: object, text: str) -> Exception | None:
-    """Return an exception of this class with only its message; None if it needs its attributes."""
+    """Return an exception of this class with only a message, or None if it needs its attributes."""
     if isinstance(kind, type) and issubclass(kind, Exception):
         with suppress(Exception):
             error = kind.__new__(kind)
@@ -172,7 +172,7 @@ def _restore(kind: object, text: str) -> Exception | None:
 def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:
     """Return the class of a refusal, or its nearest base if only the step itself defines or imports it.
 
-    A replay does not run the step. It cannot catch a class that it does not have, but it can catch a base.
+    A replay does not run the step, so it cannot catch such a class, but it can catch a base class.
     """
     for module, name in classes:
         kind = _find(module, name)
@@ -182,9 +182,9 @@ def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:
 
 
 def _find(module: str, name: str) -> type[Refused] | None:
-    """Return the newest subclass of this name, preferably from this module. This imports nothing."""
-    found = [kind for kind in _subclasses(Refused) if kind.__qualname__ == name]
-    return max(reversed(found), key=lambda kind: kind.__module__ == module, default=None)
+    """Return the newest subclass with this name, preferably from this module. This imports nothing."""
+    candidates = [kind for kind in _subclasses(Refused) if kind.__qualname__ == name]
+    return max(reversed(candidates), key=lambda kind: kind.__module__ == module, default=None)
 
 
 def _subclasses(kind: type[Refused]) -> Iterator[type[Refused]]:

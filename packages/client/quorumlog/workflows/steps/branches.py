@@ -1,8 +1,8 @@
-"""Assigns ids to the steps of a workflow, so that a replay finds each in the journal.
+"""Assigns ids to the steps of a workflow, so that a replay can find each step in the journal.
 
 A *branch* is a sequence of steps in one task: the workflow function, a function of `run.gather`, or a task
-that the user has created. Steps are numbered within their branch, such as 02, or 03.01 for the first step of
-the branch 03. So ids do not depend on how concurrent tasks interleave.
+created by the user. Steps are numbered within their branch, such as 02, or 03.01 for the first step of
+branch 03. Ids therefore do not depend on how concurrent tasks interleave.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from ..signals import Continued, Halted
 Result = TypeVar("Result")
 
 CALLS_MAX: Final = 10_000
-"""How many calls of other workflows a journal records for the function. Further ones go unrecorded."""
+"""The most calls to other workflows that a journal records for the function. The rest are unrecorded."""
 
 
 class Branch:
@@ -51,12 +51,12 @@ class Branch:
         self._calls: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
         self._enclosing: Branch | None = None
-        """For a task of the user: the branch from which it has taken its id."""
+        """For a user task, the branch from which it took its id."""
         self._coroutine: CoroutineType[Any, Any, Any] | None = None
         self._is_merged = False
-        """These two let a journal move between versions of Python, since `asyncio.wait_for` creates a task
-        only in 3.11. A later version emulates that task while `_coroutine` runs. Python 3.11 merges the task
-        into the enclosing branch if a later version has written the journal."""
+        """`_coroutine` and `_is_merged` make journals portable across Python versions, since
+        `asyncio.wait_for` creates a task only in 3.11. Later versions emulate that task while `_coroutine`
+        runs. Python 3.11 merges the task into the enclosing branch if a later version wrote the journal."""
         origin = parent._current()[0] if parent else None
         self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
         self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
@@ -82,8 +82,8 @@ class Branch:
     def next_id(self, matches: Callable[[Entry], bool] | None = None) -> str:
         """Return the id of the next step. `matches` recognizes its first entry in the journal.
 
-        A task of the user, as `asyncio.gather` creates them, takes one id from the branch that has created
-        it. Its further steps count on their own, so their ids do not depend on how the tasks interleave.
+        A user task, such as one created by `asyncio.gather`, takes one id from the branch that created it.
+        Its later steps are numbered separately, so their ids do not depend on how the tasks interleave.
         """
         branch, is_new_task = self._current()
         replay, step_id = self.execution.replay, branch.peek()
@@ -94,15 +94,15 @@ class Branch:
             step_id = replay.id_for_task(step_id, matches)
             self._begin_task(step_id)
         elif replay.recorded and not WAIT_FOR_HAS_TASK and replay.has(f"{step_id}-01"):
-            # Python 3.11 has run this step in the task of `wait_for`.
+            # Python 3.11 ran this step in the task created by `wait_for`.
             if (coroutine := coroutine_in_wait_for()) not in (None, branch._coroutine):
                 self._begin_task(step_id)._coroutine = coroutine
         return step_id
 
     def call(self, entry: Entry, key: str, work: Work) -> Operation | None:
-        """Return the operation for a call of another workflow; None if it is not to be recorded.
+        """Return the operation for a call to another workflow, or None if it should not be recorded.
 
-        Its id follows from its key (`child_ids.py`).
+        The call's id is derived from its key (`child_ids.py`).
         """
         execution, branch = self.execution, self._current()[0]
         self._calls[key] += 1
@@ -118,7 +118,7 @@ class Branch:
         )
 
     def patched(self, name: str) -> bool:
-        """Return whether this branch takes the new path of a patch. That holds for the rest of it."""
+        """Return whether this branch takes the new path of a patch. The result is fixed for the branch."""
         branch, _ = self._current()
         replay = self.execution.replay
         if name not in branch._patches:
@@ -131,14 +131,14 @@ class Branch:
         """The patches that the next step records."""
         if not (patches := self.execution.replay.patches):
             return ""
-        own, taken = self._current()[0]._patches, (name for name, is_new in patches.items() if is_new)
-        return " ".join(name if own.get(name) else ELSEWHERE + name for name in taken)
+        decided, taken = self._current()[0]._patches, (name for name, is_new in patches.items() if is_new)
+        return " ".join(name if decided.get(name) else ELSEWHERE + name for name in taken)
 
     def note_child(self, gid: str) -> Entry:
-        """Return the entry for the wait for a child. A task that begins with it derives its ids from the
-        child's.
+        """Return the entry that records a wait for a child. A task that starts with this wait derives its ids
+        from the child's id.
 
-        An unrecorded call does not say when its child has ended, so ids that are taken afterwards would vary.
+        An unrecorded call does not record when its child ended, so ids allocated afterwards would vary.
         """
         branch, is_new_task = self._current()
         entry = Entry("child", branch.peek(), name=gid, seen=self.execution.replay.seen, patches=self.patches)
@@ -149,7 +149,7 @@ class Branch:
         return entry
 
     def _current(self) -> tuple[Branch, bool]:
-        """Return the branch of the current task, and whether that task is new and has none of its own yet."""
+        """Return the current task's branch, and whether the task is new and has no branch of its own yet."""
         owner, inherited = _TASK_BRANCH.get()
         branch = inherited if owner is self and inherited is not None else self
         task = asyncio.current_task()
@@ -164,7 +164,7 @@ class Branch:
         return self._coroutine is not None and has_ended(self._coroutine)
 
     def _merges_with(self, enclosing: Branch) -> bool:
-        """Return whether this is the task of `wait_for`, and a later Python has recorded its steps."""
+        """Return whether this is the task of `wait_for`, and a later Python version recorded its steps."""
         replay = self.execution.replay
         if (
             WAIT_FOR_HAS_TASK
@@ -176,13 +176,13 @@ class Branch:
         return self._is_merged
 
     def _begin_task(self, name: str) -> Branch:
-        own = Branch(self.execution, self.scope, f"{name}-", self)
-        own._task, own._enclosing = asyncio.current_task(), self._current()[0]
-        _TASK_BRANCH.set((self, own))
-        return own
+        branch = Branch(self.execution, self.scope, f"{name}-", self)
+        branch._task, branch._enclosing = asyncio.current_task(), self._current()[0]
+        _TASK_BRANCH.set((self, branch))
+        return branch
 
     async def run(self, function: Callable[[], Awaitable[Result]]) -> Result:
-        """Run the branch's function in the current task, and check that it leaves out no recorded step."""
+        """Run the branch's function in the current task, and check that it skips no recorded step."""
         self._task = asyncio.current_task()
         CALLER.set(self)
         try:
@@ -218,4 +218,4 @@ class Branch:
 _TASK_BRANCH: Final[ContextVar[tuple[Branch | None, Branch | None]]] = ContextVar(
     "branch", default=(None, None)
 )
-"""For a task of the user: the branch whose `Run` it uses, and its own sequence of ids."""
+"""For a user task, the branch whose `Run` it uses and the branch that numbers its own steps."""

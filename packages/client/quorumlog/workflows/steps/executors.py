@@ -1,6 +1,6 @@
-"""Tracks the jobs that an async step gives to executors, as with `asyncio.to_thread`.
+"""Tracks the jobs that an async step submits to executors, for example with `asyncio.to_thread`.
 
-Cancelling the step does not stop such a job, and asyncio then forgets it. But a compensation must not
+Cancelling the step does not stop such a job, and asyncio loses track of it, but a compensation must not
 overtake it. asyncio has no hook for this, so the event loop's `run_in_executor` is wrapped while a step runs.
 Calls from other code pass through unchanged.
 """
@@ -21,14 +21,14 @@ _JOBS: Final[ContextVar[Jobs | None]] = ContextVar("jobs", default=None)
 
 
 class Jobs:
-    """Tracks the jobs that are submitted during a `with` block, also by the tasks that it creates."""
+    """Tracks the jobs submitted during a `with` block, including by tasks created in the block."""
 
     def __init__(self, step: Callable[..., Any] | None) -> None:
-        """Create a tracker. If the block is in the coroutine `step`, its cancellation waits for a job."""
+        """Create a tracker. If the block is in the coroutine `step`, cancellation waits for a running job."""
         self._step = step
         self._task: asyncio.Task[Any] | None = None
         self._jobs: dict[Future[Any], asyncio.Future[Any]] = {}
-        """The jobs that may be running, each with the future that the step has got for it."""
+        """The jobs that may be running, each with the future returned to the step."""
         self._is_cancel_deferred = False
 
     def __enter__(self) -> Self:
@@ -44,7 +44,7 @@ class Jobs:
         del self._token  # it refers to the context
 
     def unfinished(self, *, has_succeeded: bool) -> list[Future[Any]]:
-        """Return the running jobs, except those that a successful step has left running on purpose."""
+        """Return the running jobs, except those that a successful step deliberately left running."""
         running = ((job, result) for job, result in self._jobs.copy().items() if not job.done())
         return [job for job, result in running if result.cancelled() or not has_succeeded]
 
@@ -54,14 +54,14 @@ class Jobs:
         if self._is_cancel_deferred:
             self._is_cancel_deferred = False
             raise asyncio.CancelledError
-        if executor is None:  # the loop does not reveal its default executor, but that has threads
+        if executor is None:  # the loop does not expose its default executor, but it uses threads
             job: Future[Any] = Future()
             result: asyncio.Future[Any] = run_in_executor(None, _run_as, job, function)
-            result.add_done_callback(lambda _: job.cancel())  # unless it has begun
+            result.add_done_callback(lambda _: job.cancel())  # no effect once the job has started
         else:
             recorder = _Recorder(executor)
             result = run_in_executor(recorder, function)
-            if recorder.job is None:  # a loop for tests, which uses no executors
+            if recorder.job is None:  # a test loop, which does not use executors
                 return result
             job = recorder.job
         self._jobs[job] = result
@@ -69,7 +69,7 @@ class Jobs:
         return result if self._step is None else _Deferring(result, partial(self._defer_cancel, job))
 
     def _defer_cancel(self, job: Future[Any], result: asyncio.Future[Any]) -> bool:
-        """Let a cancellation of the step arrive at its next `await`, unless it has code to react to it."""
+        """Defer the step's cancellation to its next `await`, unless it has cleanup code pending."""
         task, step = self._task, self._step
         if task is None or step is None or task.cancelling() != 1 or awaited_by(task) is not result:
             return False
@@ -82,7 +82,7 @@ class Jobs:
     def _cancel(self, _: object) -> None:
         if self._is_cancel_deferred and self._task is not None:
             self._is_cancel_deferred = False
-            self._task.uncancel()  # it counts as one request
+            self._task.uncancel()  # so that it counts as one request
             self._task.cancel()
 
 
@@ -100,7 +100,7 @@ def _run_as(job: Future[None], function: Callable[[], Any]) -> Any:
 
 
 class _Recorder(Executor):
-    """Passes one job on to an executor, and keeps its future."""
+    """Forwards one job to an executor, and keeps its future."""
 
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
@@ -112,7 +112,7 @@ class _Recorder(Executor):
 
 
 class _Deferring(asyncio.Future[Any]):
-    """A proxy for another future. It passes a cancellation on unless `defer` returns true."""
+    """A proxy for another future. It forwards a cancellation unless `defer` returns true."""
 
     def __init__(self, inner: asyncio.Future[Any], defer: Callable[[asyncio.Future[Any]], bool]) -> None:
         super().__init__(loop=inner.get_loop())
@@ -137,7 +137,7 @@ class _Deferring(asyncio.Future[Any]):
 
 
 class _Hook:
-    """Stands in for one loop's `run_in_executor`, for as long as any step runs on that loop."""
+    """Replaces a loop's `run_in_executor` while any step is running on that loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})

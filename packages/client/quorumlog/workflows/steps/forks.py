@@ -1,4 +1,4 @@
-"""The concurrent branches of `Run.gather` and `Run.as_finished`, and how they end together."""
+"""The concurrent branches of `Run.gather` and `Run.as_finished`, and the logic that joins them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Function = TypeVar("Function", bound=Callable[..., object])
 
 
 class Fork(Generic[Result]):
-    """The branches of one `gather` or `as_finished`. If one fails, the others execute no further step."""
+    """The branches of one `gather` or `as_finished`. If one fails, the others execute no further steps."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class Fork(Generic[Result]):
             execution.fail(error)
         self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
         self.finished = CompletionQueue(len(functions))
-        """The indexes of the branches in the order in which they have ended."""
+        """The indexes of the branches, in order of completion."""
         self.tasks: list[asyncio.Task[Result]] = []
         for index, (function, branch_id) in enumerate(zip(functions, ids, strict=True)):
             branch = Branch(execution, self._scope, f"{branch_id}.", parent)
@@ -57,7 +57,7 @@ class Fork(Generic[Result]):
             self.finished.put(index)
 
     def leave(self) -> None:
-        """Let the branches execute no further step. Steps that are running finish."""
+        """Prevent the branches from executing further steps. Running steps are allowed to finish."""
         if not (self._scope.is_left or self._execution.is_terminated):
             self._scope.is_left = True
             self._execution.replay.close(self._scope)
@@ -65,15 +65,15 @@ class Fork(Generic[Result]):
     async def join(self, failed: int = -1) -> tuple[Result, ...]:
         """Wait for all branches, and return their results.
 
-        Raises the error of the branch that failed first, unless that is a refusal and another one has a bug.
-        A race has its own order, and gives the index of that branch as `failed`.
+        Raises the error of the first branch to fail, unless that is a refusal and another branch has a bug. A
+        race has its own order, and passes the index of its first failure as `failed`.
         """
         await self.wait()
         errors = [asyncio.CancelledError() if task.cancelled() else task.exception() for task in self.tasks]
         first = [errors[index] for index in (failed, self._scope.cause) if 0 <= index < len(errors)]
-        if found := [error for error in (*first, *errors) if error is not None]:
+        if raised := [error for error in (*first, *errors) if error is not None]:
             raise min(
-                found,
+                raised,
                 key=lambda error: (isinstance(error, Cancelled), reason_to_roll_back(error) is not None),
             )
         return tuple(task.result() for task in self.tasks)
@@ -95,7 +95,7 @@ class Fork(Generic[Result]):
 
 
 class Race(AsyncGenerator[tuple[int, Result], None]):
-    """The result of `Run.as_finished`: an async generator that notices when its loop is left."""
+    """The result of `Run.as_finished`: an async generator that detects when its loop is exited."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
         self._start = start
         self._next_index = next_index
         self._fork: Fork[Result] | None = None
-        self._left: set[int] = set()
+        self._remaining: set[int] = set()
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
 
@@ -115,24 +115,24 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
 
     async def asend(self, value: None) -> tuple[int, Result]:
         if self._is_closed or self._start is None:
-            if self._left:
+            if self._remaining:
                 raise RuntimeError("the loop over as_finished was left, which has ended its branches")
             raise StopAsyncIteration
         if self._fork is None:
             self._fork = self._start()
-            self._left = {*range(len(self._fork.tasks))}
+            self._remaining = {*range(len(self._fork.tasks))}
         fork = self._fork
-        if not self._left:
+        if not self._remaining:
             await self.aclose()
             raise StopAsyncIteration
         try:
-            index = await self._next_index(fork, self._left)
-            self._left.remove(index)
+            index = await self._next_index(fork, self._remaining)
+            self._remaining.remove(index)
             task = fork.tasks[index]
             if not task.done():  # in a replay
                 await asyncio.wait([task])
             if task.cancelled() or task.exception() is not None:
-                self._is_closed, self._left = True, set()
+                self._is_closed, self._remaining = True, set()
                 await fork.join(index)
             return index, task.result()
         except asyncio.CancelledError:
@@ -147,14 +147,14 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
     async def aclose(self) -> None:
         """Leave the race, and wait for the steps that are running."""
         self.leave()
-        self._left = set()
+        self._remaining = set()
         if self._fork is not None:
             await self._fork.wait()
 
     def leave(self) -> None:
         self._is_closed = True
         with suppress(RuntimeError):  # the garbage collector may call this in any thread
-            if self._fork is not None and self._left and asyncio.get_running_loop() is self._loop:
+            if self._fork is not None and self._remaining and asyncio.get_running_loop() is self._loop:
                 self._fork.leave()
 
     def __del__(self) -> None:
@@ -162,7 +162,7 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
 
 
 class _Loop(AsyncIterator[tuple[int, Result]]):
-    """The iterator of a `Race`. Only `async for` refers to it, so it is finalized as soon as that ends."""
+    """The iterator of a `Race`. Only `async for` refers to it, so it is finalized when the loop ends."""
 
     def __init__(self, race: Race[Result]) -> None:
         self._race = race

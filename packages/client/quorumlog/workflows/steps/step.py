@@ -45,16 +45,16 @@ from ..serialization.arguments import step_result_type, undo_result_type, workfl
 from .executors import Jobs, wait_for_jobs
 
 KIND: Final = "workflow"
-"""The `trans_type` that participants and barriers get."""
+"""The `trans_type` sent to participants and barriers."""
 RERUN: Final = "run again by an operator"
-"""The `reason` of a compensation without a rollback. Any other is read from the journal."""
+"""The `reason` passed to a compensation outside a rollback. Other reasons come from the journal."""
 
 NEAR_VISITS_MAX: Final = 5_000
-"""The limit of a first search for changed objects in shared state, which ends as soon as it has all."""
+"""The limit for the first search for changed objects in shared state, which stops once it finds them all."""
 
 
 class Step(NamedTuple):
-    """A step that a workflow is about to ask for."""
+    """A step that a workflow is about to request."""
 
     execution: Execution
     id: str
@@ -73,13 +73,13 @@ class Step(NamedTuple):
         arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
     ) -> tuple[Entry, Work]:
-        entry, coded = self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
+        entry, base = self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
 
         def look_up() -> Awaitable[object]:
             barrier = self._barrier(entry, "action", action_done=True)
             return self._transact(connect, lambda _: None, barrier, UNKNOWN)
 
-        return entry, coded._replace(look_up=look_up)
+        return entry, base._replace(look_up=look_up)
 
     def _barrier(self, entry: Entry, op: str, *, action_done: bool = False) -> Callable[[], Barrier]:
         """Return a function that creates the barrier of a step's action or compensation."""
@@ -159,7 +159,7 @@ class Step(NamedTuple):
                 return await call(apply)
 
     def of_post(self, url: str, content: str, undo: str, returns: Any) -> tuple[Entry, Work]:
-        """Describe a call of a service. The HTTP client applies the timeout, also to the compensation."""
+        """Describe a call to a service. The HTTP client applies the timeout to both action and undo."""
         timeout_s, retry, name = self.options
         assert timeout_s is not None
         identity = (name, NAMED) if name else (_without_query(url), "")
@@ -170,12 +170,12 @@ class Step(NamedTuple):
             assert self.execution.definition is not None
             headers = self.execution.definition.headers.headers_for(url)
             reply = await self.execution.environment.post(url, params, content, timeout_s, headers)
-            found = reply.verdict
-            if found == UNCLEAR:
+            verdict = reply.verdict
+            if verdict == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
-            if found != "SUCCESS":
+            if verdict != "SUCCESS":
                 text = redact(message_of(reply), secrets_of(headers, [url]))
-                if found == "FAILURE":
+                if verdict == "FAILURE":
                     raise Refused(text)
                 kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
                 raise kind(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
@@ -197,7 +197,7 @@ class Step(NamedTuple):
 
 
 def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:
-    """Raise TypeError if the function does not accept these arguments. The step would be retried forever."""
+    """Raise TypeError if the function does not accept these arguments, rather than retrying forever."""
     if not callable(function):
         raise TypeError(f"pass f, 3 instead of f(3): expected a function, got {type(function).__name__}")
     keywords = ["result"] if is_undo and wants_result(function) else []
@@ -212,13 +212,13 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
 def arguments_of_undo(
     function: Callable[..., Any], undo: Callable[..., Any], arguments: Sequence[Any]
 ) -> Sequence[Any]:
-    """Return the arguments for a step's compensation. They are the step's own, except that a `cancel` which
-    undoes a workflow's `start` or `run` gets only that workflow's id."""
+    """Return the arguments for a step's compensation. These are the step's own arguments, except that a
+    `cancel` that undoes a workflow's `start` or `run` receives only the workflow's id."""
     if workflow_method(undo) != "cancel" or workflow_method(function) not in ("start", "run"):
         return arguments
     if not all(ismethod(getattr(each, "__wrapped__", each)) for each in (function, undo)):
         return arguments  # a `partial` has bound some of them
-    return arguments[:1] if workflow_of(function) else arguments[1:2]  # a client's first is the workflow
+    return arguments[:1] if workflow_of(function) else arguments[1:2]  # a client takes the workflow first
 
 
 def wants_result(undo: Callable[..., object]) -> bool:
@@ -227,9 +227,9 @@ def wants_result(undo: Callable[..., object]) -> bool:
 
 
 def _wants_reason(undo: Callable[..., object]) -> bool:
-    """Return whether an undo takes `reason`. One with a default is the program's own parameter."""
-    found = signature_of(undo).parameters.get("reason")
-    return found is not None and found.kind is found.KEYWORD_ONLY and found.default is found.empty
+    """Return whether an undo takes the rollback's `reason`. A `reason` with a default does not count."""
+    reason = signature_of(undo).parameters.get("reason")
+    return reason is not None and reason.kind is reason.KEYWORD_ONLY and reason.default is reason.empty
 
 
 def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
@@ -254,16 +254,16 @@ class Invocation:
     ) -> None:
         self.step, self.function = step, function
         self.opaque: dict[int, object] = {}
-        """The objects that an attempt may have changed, by their ids."""
+        """The objects that an attempt may have changed, by id."""
         self.late_result = "null"
-        """The result of an attempt that has succeeded after its timeout, as JSON."""
+        """The result of an attempt that succeeded after its timeout, as JSON."""
         self._execution, self._arguments, self._attempt = execution, arguments, attempt
         self._kept: Snapshot | None = None
         self._is_kept_current = False
-        """Whether the arguments cannot have changed since."""
+        """Whether the arguments cannot have changed since `_kept` was recorded."""
         self._keeps_result, self._returns = False, Any
         self._change: str | None = None
-        """What an attempt has changed of the workflow's objects, such as "a dict"."""
+        """A description of the workflow object that an attempt changed, such as "a dict"."""
 
     def keep_arguments(self) -> None:
         if not SCALARS.issuperset(map(type, self._arguments)):
@@ -305,31 +305,31 @@ class Invocation:
         return result
 
     def _record(self) -> list[Snapshot]:
-        """Record what the function can reach. The snapshot for the undo serves if it is up to date."""
+        """Snapshot everything that the function can reach, reusing the undo's snapshot if it is current."""
         kept, shared_objects = self._kept, SharedObjects(self._execution.function, self.function)
         reused = [kept] if kept is not None and (self._is_kept_current or not kept.changed()) else []
         self._is_kept_current = False
-        rest = reused[0].unrecorded.values() if reused else self._arguments
-        snapshot = Snapshot([self.function, *rest], shared_objects, is_deep=True)
+        unrecorded = reused[0].unrecorded.values() if reused else self._arguments
+        snapshot = Snapshot([self.function, *unrecorded], shared_objects, is_deep=True)
         self.opaque |= snapshot.unrecorded
         return [*reused, snapshot]
 
     def _note_changes(self, snapshot: Snapshot, changed: dict[int, object], is_certain: bool) -> None:
         if not is_certain or self._execution.journal.is_closed:
             self.opaque |= changed
-        elif not self._change and (own := self._own_among(snapshot, {*changed})):
-            kind = type(next(value for key, value in changed.items() if key in own))
+        elif not self._change and (local := self._local_among(snapshot, {*changed})):
+            kind = type(next(value for key, value in changed.items() if key in local))
             self._change = "a variable" if kind is CellType else f"an object ({kind.__name__})"
 
-    def _own_among(self, snapshot: Snapshot, changed: set[int]) -> set[int]:
-        """Return the ids of those objects that a replay creates anew."""
+    def _local_among(self, snapshot: Snapshot, changed: set[int]) -> set[int]:
+        """Return the ids of the changed objects that a replay recreates."""
         workflow, steps = self._execution.function, [self.function]
         if arguments := changed.intersection(map(id, self._execution.arguments)):
-            return arguments  # even if the step has also put them into shared state
-        if own := changed - shared_among(changed, [workflow], steps, NEAR_VISITS_MAX):
-            paths = snapshot.with_containers(own)  # the step may have taken them out of a shared one
-            own &= snapshot.reached_through(paths - shared_among(paths, [workflow, other_roots()], steps))
-        return own
+            return arguments  # even if the step also stored them in shared state
+        if local := changed - shared_among(changed, [workflow], steps, NEAR_VISITS_MAX):
+            paths = snapshot.with_containers(local)  # the step may have moved them out of shared state
+            local &= snapshot.reached_through(paths - shared_among(paths, [workflow, other_roots()], steps))
+        return local
 
     def _end_watch(self, watch: MutationWatch | None, *, is_done: bool) -> None:
         if watch is not None:

@@ -1,1 +1,1 @@
-"""A worker: a process that claims workflows from the coordinator, and executes them."""
+"""A worker: a process that claims workflows from the coordinator and executes them."""

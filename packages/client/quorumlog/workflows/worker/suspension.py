@@ -1,12 +1,12 @@
-"""Suspends workflows that only wait, so that they cost their worker nothing.
+"""Suspends workflows that are only waiting, so that they use no resources on their worker.
 
-A suspended workflow has no owner. When its timer, message, lock or child is there, any worker replays it. For
-its function, that is like a crash and a restart. So a workflow stays in memory in two cases:
+A suspended workflow has no owner. Once its timer, message, lock or child is ready, any worker replays it. To
+the function, this looks like a crash and a restart, so a workflow stays in memory in two cases:
 
-An *external wait*: the function awaits something besides its steps. `asyncio.wait_for` around a wait has a
-timer, and a task may sleep or read a socket. Nothing would wake a suspended workflow for these. They are
-found by their context variables, which every task and timer inherits from the code that creates it. Whatever
-is not understood counts as external.
+An *external wait*: the function awaits something other than its steps. For example, `asyncio.wait_for` sets a
+timer, and a task may sleep or read a socket. None of these would wake a suspended workflow. They are detected
+through context variables, which every task and timer inherits from the code that creates it. Anything
+unrecognized counts as external.
 
 A *risk* to its result: a suspension cancels the function, so its cleanup code runs early. The replay then
 skips the steps, so their changes to the function's objects are lost, and `step.py` cannot detect every
@@ -42,16 +42,16 @@ from ..steps.forks import Fork, Race
 from ..steps.step import Invocation
 
 SWEEP_S: Final = 0.2
-"""A workflow counts as waiting once it has been so for about this long."""
+"""Roughly how long a workflow must be idle before it counts as waiting."""
 WAITING_MAX: Final = 200
 """If a worker has more waiting workflows, it suspends the oldest early."""
 DOUBLING_ENTRIES: Final = 1_000
-"""A replay takes longer with each entry. So with this many, the next timer must be twice as far away."""
+"""Replay time grows with the journal. At this many entries, the next timer must be twice as far away."""
 OUTSIDE_S_MAX: Final = 5.0
-"""A function that has spent this long between two steps stays in memory. Each replay would take as long."""
+"""A function that spends this long between two steps stays in memory, since each replay would be as slow."""
 
 _OWN_WAITS: Final = (Execution.perform, Fork.wait, Race.asend, Results.wait, Scope.unless_closed)
-"""Where a task waits for the journal, for a child, or for other tasks of its workflow."""
+"""The functions in which a task waits for the journal, a child, or other tasks of its workflow."""
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -65,20 +65,20 @@ class Suspender:
         self._changed: dict[Execution, None] = {}
         """The executions that have made progress since the last sweep."""
         self._working: dict[Execution, float] = {}
-        """The executions that do more than wait: since when each is between two steps, or infinity."""
+        """The working executions, each with the time since which it has been between steps, or infinity."""
         self._waiting: OrderedDict[Execution, float] = OrderedDict()
-        """The candidates, oldest first: since when each waits."""
+        """The candidates for suspension, oldest first, each with the time at which its wait started."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
 
     @property
     def working(self) -> int:
-        """How many workflows do more than wait."""
+        """The number of workflows that are not just waiting."""
         return len(self._changed) + len(self._working)
 
     @property
     def excess(self) -> int:
-        """How many waiting workflows are about to be suspended because there are too many."""
+        """The number of waiting workflows over the limit, which are about to be suspended."""
         return max(0, len(self._waiting) - WAITING_MAX)
 
     def note_progress(self, execution: Execution) -> None:
@@ -133,7 +133,7 @@ class Suspender:
 
     def _suspend_or_keep(self, due: dict[Execution, None]) -> None:
         for execution in with_external_waits(due.keys()):
-            execution.may_suspend = False  # also afterwards: a replay would wait for that again
+            execution.may_suspend = False  # permanently, since a replay would repeat the external wait
             del due[execution]
         risks = suspension_risks(
             {each for each in due if not (each.definition and each.definition.may_suspend)}
@@ -149,7 +149,7 @@ class Suspender:
 
 
 def with_external_waits(executions: Collection[Execution]) -> set[Execution]:
-    """Return those whose function has a timer of asyncio, or a task that waits outside the engine."""
+    """Return the executions whose function has an asyncio timer or a task waiting outside the engine."""
     timers = pending_timers()
     if timers is None:
         return set(executions)
@@ -162,7 +162,7 @@ def with_external_waits(executions: Collection[Execution]) -> set[Execution]:
 
 
 def _owner_of(task_or_timer: object) -> Execution | None:
-    """Return the workflow in whose function something was created. Its steps do not count."""
+    """Return the execution whose function created a task or timer. Steps do not count."""
     caller = context_of(task_or_timer).get(CALLER)
     return caller.execution if isinstance(caller, Branch) else None
 
@@ -176,7 +176,7 @@ def _gathers_tasks(task: asyncio.Task[object]) -> bool:
 
 
 def suspension_risks(executions: Collection[Execution]) -> dict[Execution, str]:
-    """Return those whose result a suspension might change, each with the reason."""
+    """Return the executions whose result a suspension might change, each with the reason."""
     _note_opaque_objects([each for each in executions if not each.replay_risk])
     risks = {each: each.replay_risk for each in executions if each.replay_risk}
     threads = blocked_threads(Channel.wait)
@@ -189,7 +189,7 @@ def suspension_risks(executions: Collection[Execution]) -> dict[Execution, str]:
 
 
 def _note_opaque_objects(executions: Collection[Execution]) -> None:
-    """Assume that a step has changed each object that cannot be compared, unless that is shared state."""
+    """Assume that steps changed every object that cannot be compared, unless it is shared state."""
     steps = [(each, step) for each in executions for step in _invocations(each) if step.opaque]
     shared = shared_among(
         [key for _, step in steps for key in step.opaque],

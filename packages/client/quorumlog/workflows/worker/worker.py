@@ -1,7 +1,7 @@
-"""One start of a worker: its lease, and the workflows that it owns.
+"""One run of a worker: its lease and the workflows that it owns.
 
-The worker sends a heartbeat about every second, as a long poll. The response has hints: workflows that are
-free, or that have changed. The worker acts on a hint by asking the coordinator, which decides.
+The worker sends a heartbeat about once a second, as a long poll. The response contains hints: workflows that
+are free or have changed. The worker acts on a hint by sending a request, and the coordinator decides.
 """
 
 from __future__ import annotations
@@ -40,23 +40,23 @@ from .suspension import Suspender
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
 POLL_DELAY_S: Final = 0.05
-"""The delay between two heartbeats, which return as soon as there are hints, unless those brought work."""
+"""The delay between heartbeats, which return as soon as there are hints. Skipped if they brought work."""
 STABLE_S_MAX: Final = 5.0
-"""A worker takes suspects only once it has been up for this long, or for its heartbeat timeout. If workers
-die sooner even without them, something else kills them."""
+"""A worker claims suspects only after it has been up for this long, or for its heartbeat timeout. If workers
+die sooner even without suspects, something else is killing them."""
 PROBATION_S_MAX: Final = 60.0
-"""How long other suspects wait for one whose step is still running."""
+"""How long other suspects wait for a suspect whose step is still running."""
 GRACE_S: Final = 3.0
 RUNNING_MAX: Final = 1_000
 BACKLOG_MAX: Final = 256
 CLAIMS_MIN: Final = 16
-"""While so many workflows wait for the coordinator or for their suspension, a heartbeat asks for only a few
-more. They would not run any sooner, and each takes about 25 KB."""
+"""While `BACKLOG_MAX` workflows await the coordinator or their suspension, a heartbeat requests only this
+many more. Further workflows would not run any sooner, and each takes about 25 KB."""
 SUSPEND_AFTER_S: Final = 10.0
 CANCEL_S_MAX: Final = 1.0
-"""How long cancelled steps get to end, after the grace period of a shutdown."""
+"""How long cancelled steps have to finish after a shutdown's grace period."""
 FULL_S: Final = 10.0
-"""A workflow needs attention once it has been first in line for this long, while all threads only wait."""
+"""A workflow needs attention after this long at the head of the queue while all threads are only waiting."""
 
 _FULL: Final = (
     "it cannot begin: all threads of its worker are taken by waiting workflows that stay in memory, {number}"
@@ -68,21 +68,21 @@ logger = logging.getLogger("quorumlog.workflows")
 
 
 class Settings(NamedTuple):
-    """What all starts of a worker have in common."""
+    """The settings shared by all runs of a worker."""
 
     service: str
     functions: Mapping[str, Definition]
     patience_s: float
     attempts_max: int
     cluster: Cluster
-    """Identifies the cluster."""
+    """The URLs that identify the cluster."""
     grace_s: float = GRACE_S
     running_max: int = RUNNING_MAX
     suspend_after_s: float = SUSPEND_AFTER_S
     threads_max: float = inf
-    """How many of its workflows may have begun, if each needs a thread."""
+    """The most workflows that may be started concurrently, if each needs a thread."""
     hide_values: Mapping[str, bool] = {}
-    """The setting for each function that has one. The name "" stands for all others."""
+    """The setting for each function that has one. The key "" is the default for all others."""
 
 
 class Worker(ServiceClient):
@@ -93,7 +93,7 @@ class Worker(ServiceClient):
     def __init__(
         self, settings: Settings, transport: Transport, environment: Environment, context: Context
     ) -> None:
-        """Create a worker. Workflows run with a copy of `context`, since a replay lacks its caller's."""
+        """Create a worker. Workflows run in a copy of `context`, since a replay has no caller's context."""
         super().__init__(settings.service, transport, settings.cluster, context, settings.threads_max)
         self.environment = environment
         self.executions: dict[str, Execution] = {}
@@ -101,19 +101,19 @@ class Worker(ServiceClient):
         self._suspender = Suspender(settings.suspend_after_s)
         self._executing: dict[str, asyncio.Task[None]] = {}
         self._overdue: WeakValueDictionary[str, Execution] = WeakValueDictionary()
-        """Executions that are over, while their attempts that have timed out keep them in memory."""
+        """Finished executions that are kept in memory by their timed-out attempts."""
         self._claiming: set[str] = set()
         self._suspects: list[str] = []
         self._on_probation = ""
         self._stable_at = asyncio.get_running_loop().time() + min(settings.patience_s, STABLE_S_MAX)
         self._is_stopping = False
         self._next_in_queue = "", 0.0
-        """The workflow that gets the next thread, and since when it is that."""
+        """The workflow that gets the next thread, and when it reached the head of the queue."""
 
-    # --- the life cycle -------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Take a lease, without which the worker would lose its workflows. Raises TransactionError."""
+        """Acquire a lease, without which the worker would lose its workflows. Raises TransactionError."""
         self._apply_hints(await self._heartbeat(0, []))
         self._spawn(self._send_heartbeats())
 
@@ -127,7 +127,7 @@ class Worker(ServiceClient):
                 async with asyncio.timeout(self._settings.grace_s):
                     while any(execution.is_busy for execution in self.executions.values()):  # noqa: ASYNC110
                         await asyncio.sleep(POLL_DELAY_S)
-        finally:  # also if a second Ctrl-C cancels this
+        finally:  # even if a second Ctrl-C cancels this
             await self._leave()
 
     async def _leave(self) -> None:
@@ -138,12 +138,12 @@ class Worker(ServiceClient):
         await super().close()
         self._suspender.close()
         if ending := [*self._tasks, *steps]:
-            _, left = await asyncio.wait(ending, timeout=CANCEL_S_MAX)
-            if left:  # a function in a thread may never end
-                logger.warning("%d steps are abandoned at shutdown, and will be retried", len(left))
-            for task in left:
+            _, pending = await asyncio.wait(ending, timeout=CANCEL_S_MAX)
+            if pending:  # a function in a thread may never end
+                logger.warning("%d steps are abandoned at shutdown, and will be retried", len(pending))
+            for task in pending:
                 task.cancel()  # a second cancellation abandons the thread
-        with suppress(TransactionError, TimeoutError):  # the lease would also expire
+        with suppress(TransactionError, TimeoutError):  # otherwise the lease simply expires
             async with asyncio.timeout(CANCEL_S_MAX):
                 await self.connection.request("leave", {})
 
@@ -154,20 +154,20 @@ class Worker(ServiceClient):
         interval_s = min(HEARTBEAT_INTERVAL_S, self._settings.patience_s / 4)
         check_at, last_problem, accepted_s = 0.0, "", loop.time()
         while True:
-            own, claims = [], []
+            owned, claims = [], []
             if loop.time() >= check_at:  # an operator may have stopped a workflow that waits or hangs
                 check_at = loop.time() + HEARTBEAT_INTERVAL_S
                 old_s = loop.time() - HEARTBEAT_INTERVAL_S
-                own = [gid for gid in take_turns(self.executions) if self.executions[gid].began_s < old_s]
+                owned = [gid for gid in take_turns(self.executions) if self.executions[gid].began_s < old_s]
                 self._flag_if_full(loop.time())
             try:
-                claims = self._apply_hints(await self._heartbeat(interval_s, own))
+                claims = self._apply_hints(await self._heartbeat(interval_s, owned))
                 last_problem, accepted_s = "", loop.time()
             except Restored:
                 logger.warning("the cluster was restored from a backup, so this worker replays its workflows")
                 for execution in [*self.executions.values()]:
                     execution.abandon()
-            except Rejected as error:  # of its token or its release: an operator must act
+            except Rejected as error:  # the token or release was rejected: an operator must act
                 refused = "the token of this worker" if isinstance(error, AccessDenied) else "this worker"
                 if last_problem != (last_problem := f"the coordinator refuses {refused}: {error}"):
                     logger.error("%s", last_problem)
@@ -184,15 +184,15 @@ class Worker(ServiceClient):
             if not await _any_granted(claims, interval_s / 4):
                 await asyncio.sleep(POLL_DELAY_S)
 
-    async def _heartbeat(self, wait_s: float, own: list[str]) -> Answer:
+    async def _heartbeat(self, wait_s: float, owned: list[str]) -> Answer:
         """Renew the lease, and announce the host, the functions and the free capacity."""
         settings, capacity = self._settings, 0 if self._is_stopping else self._capacity()
-        if not capacity:  # there may soon be room
+        if not capacity:  # capacity may free up soon
             wait_s = min(wait_s, POLL_DELAY_S)
         body = {
             "patience_ms": round(settings.patience_s * 1000),
             "wait_ms": round(wait_s * 1000),
-            "own": own,
+            "own": owned,
             "functions": {name: each.limits for name, each in settings.functions.items()},
             "capacity": capacity,
             "release": RELEASE,
@@ -202,16 +202,16 @@ class Worker(ServiceClient):
         if settings.hide_values:
             body["hide_values"] = settings.hide_values
         hints = await self.connection.heartbeat(body)
-        ended = {gid for gid in own if gid not in self.executions}  # most have ended here meanwhile
+        ended = {gid for gid in owned if gid not in self.executions}  # most just ended here
         return {**hints, "changed": [gid for gid in hints["changed"] if gid not in ended]}
 
     def _capacity(self) -> int:
-        room = self._settings.running_max - self._suspender.working - len(self._claiming)
+        spare = self._settings.running_max - self._suspender.working - len(self._claiming)
         backlog = self.connection.backlog + self._suspender.excess
-        return int(max(0, min(room, max(BACKLOG_MAX - backlog, CLAIMS_MIN))))
+        return int(max(0, min(spare, max(BACKLOG_MAX - backlog, CLAIMS_MIN))))
 
     def _flag_if_full(self, now_s: float) -> None:
-        """Report it if waiting workflows keep the others from getting a thread."""
+        """Flag the next queued workflow if waiting workflows hold all the threads."""
         gid = self._slots.next_in_queue
         if gid != self._next_in_queue[0]:
             self._next_in_queue = gid, now_s
@@ -241,9 +241,9 @@ class Worker(ServiceClient):
     # --- claims ---------------------------------------------------------------------------------------------
 
     def _claim(self, gid: str, *, is_suspect: bool = False) -> asyncio.Task[bool] | None:
-        """Ask for a workflow, unless that is under way. The task returns whether this worker has got it.
+        """Claim a workflow, unless a claim is in progress. The task returns whether it was granted.
 
-        If the answer is lost, a later hint names the workflow again.
+        If the response is lost, a later hint names the workflow again.
         """
 
         async def claim() -> bool:
@@ -264,7 +264,7 @@ class Worker(ServiceClient):
         return self._spawn(claim())
 
     def _try_a_suspect(self) -> None:
-        """Run suspects one at a time, so that the one that kills its workers takes no other suspect along."""
+        """Run suspects one at a time, so that a workflow that kills workers does not implicate the others."""
         while self._suspects and not self._on_probation:
             gid = self._suspects.pop()
             if gid not in self._claiming and gid not in self.executions:
@@ -277,7 +277,7 @@ class Worker(ServiceClient):
             self._try_a_suspect()
 
     def _accept(self, gid: str, answer: Answer) -> None:
-        """Run a workflow if the answer is a claim that this worker does not use yet."""
+        """Run a workflow if the response is a claim that this worker is not using yet."""
         earlier = self.executions.get(gid)
         if answer["is"] != "claimed" or self.is_closed:
             return
@@ -306,7 +306,7 @@ class Worker(ServiceClient):
         resume_trace(read_trace(execution.claimed))
         try:
             await execution.open()
-            if earlier is not None:  # its steps in threads end first
+            if earlier is not None:  # let its steps in threads finish first
                 await asyncio.wait([earlier])
             self._inherit_overdue(execution)
             async with self._slots.one(gid):
@@ -320,7 +320,7 @@ class Worker(ServiceClient):
         finally:
             execution.abandon()
             self._suspender.forget(execution)
-            for task in execution.steps:  # one in a thread outlives its execution
+            for task in execution.steps:  # a step in a thread outlives its execution
                 self._track(task)
             if execution.overdue:
                 self._overdue[gid] = execution
@@ -341,7 +341,7 @@ class Worker(ServiceClient):
     # --- children -------------------------------------------------------------------------------------------
 
     async def _cancel_child(self, parent: str, gid: str) -> Ended:
-        """Roll back a child workflow, and wait until it has ended. Its result is left out."""
+        """Roll back a child workflow, and wait for it to end. Its result is omitted."""
         retries, last_problem = 0, ""
         while True:
             try:
@@ -374,7 +374,7 @@ class Worker(ServiceClient):
 
 
 def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelChild) -> Awaitable[Ended]:
-    """Run the function of an execution whose journal is open. Raises what `Execution.run` does."""
+    """Run the function of an execution whose journal is open. Raises like `Execution.run`."""
     claimed = execution.claimed
     definition = execution.definition = settings.functions.get(claimed["function"])
     function = execution.function = definition.function if definition else None
@@ -398,11 +398,11 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
 
 
 async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -> bool:
-    """Wait for the answers to claims. Until then, a heartbeat would only bring the same hints."""
+    """Wait for the responses to claims. Until they arrive, a heartbeat would only repeat the same hints."""
     done, _ = await asyncio.wait(claims, timeout=timeout_s) if claims else ((), ())
     return any(not claim.cancelled() and claim.result() for claim in done)
 
 
 def _prefix(generation: int) -> str:
-    """Return the prefix of step ids. A barrier must tell the runs of `continue_as_new` apart."""
+    """Return the step id prefix, which lets barriers distinguish the runs of `continue_as_new`."""
     return f"g{generation}-" if generation else ""
