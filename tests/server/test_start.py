@@ -29,8 +29,9 @@ from quorumlog_server.member.member import Member
 from quorumlog_server.member.run import Host, Run
 from quorumlog_server.monitoring.unready import UnreadyStatus
 from quorumlog_server.release import release
-from raft import DataDirectory, IdentityRefused, InitialMember, MemberRemoved, RaftError
+from raft import DataDirectory, InitialMember, MemberRemoved, RaftError
 from raft.storage.errors import CorruptLog
+from raft.transport.interface import OtherDisk
 from tests.support.cluster.cluster import wait_until
 from tests.support.kvstore.files import active_slot
 from tests.support.members import config_for, running, served
@@ -65,7 +66,7 @@ async def test_a_member_with_a_rebuilt_state_answers_only_after_the_replay(
 @pytest.mark.parametrize(
     ("error", "command"),
     [
-        (IdentityRefused("n2 refuses this member: remove the member and add it again"), "replace n1 n1"),
+        (OtherDisk("n2 refuses this member: remove the member and add it again"), "replace n1 n1"),
         (CorruptLog("log/1", 5, "bad"), "replace n1 n1"),
         (MemberRemoved("this member was removed from the cluster"), "add n1"),
     ],

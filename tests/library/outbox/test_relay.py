@@ -167,3 +167,21 @@ def test_a_relay_that_dies_at_any_step(tmp_path: Path) -> None:
     statements = [statement for statement, _ in deaths]
     assert (statements[:8], statements[-1]) == (["BEGIN", "COMMIT"] * 4, "-")
     assert {left for _, left in deaths} == {"reversed sent reversed:1 done:2"}
+
+
+async def test_a_relay_leaves_no_task_if_its_driver_hides_a_cancellation(monkeypatch) -> None:
+    """SQLAlchemy does that with aiosqlite."""
+    monkeypatch.setattr("quorumlog.outbox.relay.loop.STOP_MARGIN_S", 0.1)
+    connecting = []
+
+    async def connect():
+        connecting.append(asyncio.current_task())
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            raise ConnectionError("no active connection") from None
+
+    async with outbox.Relay(connect, timeout_s=0.1):
+        await until(lambda: len(connecting) == 2)
+    await asyncio.wait(connecting, timeout=1)
+    assert all(task.cancelled() for task in connecting)

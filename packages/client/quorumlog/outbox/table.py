@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, overload
@@ -326,7 +328,15 @@ async def use_database(
     connect: Source, body: Callable[[Database], Coroutine[Any, Any, Result]], thread: DaemonThread
 ) -> Result:
     """Run `body` on a connection: in the thread, or on this loop if the database is asynchronous."""
-    result: Result = await LoopIo().call(lambda: use_in_request_scope(connect, body), thread)
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
+    try:
+        result: Result = await LoopIo().call(lambda: use_in_request_scope(connect, body), thread)
+    finally:
+        # A driver may replace CancelledError with an error of its own, which callers would retry.
+        if task.cancelling() > cancellations and not isinstance(sys.exception(), asyncio.CancelledError):
+            raise asyncio.CancelledError
     return result
 
 

@@ -211,6 +211,7 @@ class Relay:
             resending.cancel()
             thread.shutdown()
             await delivery.close()
+            await asyncio.wait([resending], timeout=STOP_MARGIN_S)  # it may be closing a connection
 
     async def _work(self, delivery: Delivery, thread: DaemonThread, stopping: asyncio.Task[Any]) -> None:
         poller = Poller(self._timeout_s, self._poll_s, self._keep_s, self._receiver)
