@@ -1,4 +1,4 @@
-"""The server processes: a member of a cluster, and a coordinator on an existing etcd.
+"""The server processes: a cluster member, and a coordinator on an existing etcd.
 
 This package assembles `raft`, `kvstore` and `coordinator` into programs. The commands that run them,
 `quorumlog serve` and `quorumlog coordinator`, are in `quorumlog_cli`.

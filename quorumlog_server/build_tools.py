@@ -1,4 +1,4 @@
-"""Says how to install what the compiled modules need: a C compiler, and the headers of Python and nghttp2.
+"""Explains how to install the build dependencies: a C compiler, and the Python and nghttp2 headers.
 
 setup.sh runs this file before anything is installed, so it imports only the standard library.
 """
@@ -18,7 +18,7 @@ _LINUX_PACKAGE_MANAGERS: Final = {
     "pacman": ("-S --needed gcc libnghttp2", "python"),
     "apt-get": ("install gcc libc6-dev libnghttp2-dev", "python{}-dev"),  # last: the others package it too
 }
-"""The arguments of each, and its package with Python's headers. A Python from uv or pyenv has its own."""
+"""Each manager's arguments and Python headers package. A Python from uv or pyenv ships its own headers."""
 
 
 def install_advice() -> str:

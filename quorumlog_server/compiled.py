@@ -1,9 +1,9 @@
-"""Which compiled modules this process lacks, and what to tell the user about that.
+"""Detects missing compiled modules, and advises the user on how to build them.
 
-An installation succeeds without them, and pip and uv do not show that the compiler has failed. So a member
-reports it in its log and its metrics, where `quorumlog cluster start` and `quorumlog doctor` find it.
+Installation succeeds without them, and pip and uv hide compiler failures. A member therefore reports them in
+its log and metrics, where `quorumlog cluster start` and `quorumlog doctor` look.
 
-In a clone, the usual cause is a `git pull` that has added or changed a module. There the remedy is setup.sh,
+In a clone, the usual cause is a `git pull` that added or changed a module. The remedy there is setup.sh,
 which cluster.sh runs too. No `quorumlog` command compiles anything.
 """
 
@@ -47,13 +47,13 @@ def local_remedy(steps_in_clone: str = "") -> str:
 
 
 def _setup_steps(clone: Path) -> str:
-    venv = clone / ".venv"  # setup.sh compiles for the Python in there
+    venv = clone / ".venv"  # setup.sh compiles for this venv's Python
     program = "" if Path(sys.prefix) == venv else f" with `{_quoted(venv / 'bin/quorumlog')}`"
     return f"run `{_quoted(setup_script(clone))}`, and restart{program}"
 
 
 def _has_setup_failed(clone: Path) -> bool:
-    """Return whether setup.sh has recorded that it could not compile a module."""
+    """Return whether setup.sh recorded that it could not compile a module."""
     return any(b"\nuncompiled " in facts.read_bytes() for facts in clone.glob(".venv/installed-*"))
 
 

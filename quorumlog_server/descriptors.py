@@ -1,7 +1,7 @@
-"""File descriptors: how many a member may have, and how many are reserved for its own use.
+"""Raises a member's file descriptor limit, and reserves descriptors for its own use.
 
-A member exits if it has no descriptor for the next file of its log. So at the start it takes as many as the
-system grants, and neither clients nor idle connections to the peer port may use the last ones
+A member exits if it cannot open its next log file. At startup it therefore raises its limit as far as the
+system allows, and neither clients nor idle peer connections may use the last descriptors
 (ngrpc.sockets.listener).
 """
 
@@ -18,7 +18,7 @@ from ngrpc.sockets.listener import descriptors_max
 logger = logging.getLogger("quorumlog.serve")
 
 DESCRIPTORS_MAX: Final = 1 << 20
-"""More would only cost the system memory."""
+"""A higher limit would only waste system memory."""
 DESCRIPTORS_FEW: Final = 1024
 
 KEPT_MAX: Final = 2048
@@ -26,9 +26,9 @@ KEPT_MAX: Final = 2048
 
 
 def raise_limit() -> None:
-    """Raise the limit to what the system grants. Call it before LevelDB starts, which reads the limit once.
+    """Raise the limit to the system's maximum. Call it before LevelDB starts, which reads the limit once.
 
-    Shells and service managers start a process with 1,024, although it may have many more.
+    Shells and service managers set a soft limit of 1,024, though the hard limit may be far higher.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
@@ -36,7 +36,7 @@ def raise_limit() -> None:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             return
-        except ValueError:  # macOS reports no hard limit, but refuses more than kern.maxfilesperproc
+        except ValueError:  # macOS reports no hard limit, but rejects more than kern.maxfilesperproc
             wanted //= 2
 
 

@@ -1,7 +1,7 @@
-"""Says in a few words what a log entry does, such as `put greeting` or `saga order-7 submitted`.
+"""Describes a log entry in a few words, such as `put greeting` or `saga order-7 submitted`.
 
-A description names keys and transactions, but never has a value, a user or a password. Its length is limited,
-and so is the work for it: of a batch, only the first requests are read.
+A description names keys and transactions, but never includes a value, user or password. Its length and its
+cost are bounded: only the first requests of a batch are read.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raft import LogEntry, Membership
 
 KEY_BYTES_MAX: Final = 60
 BATCH_READ_MAX: Final = 8
-"""So many txns of a batch are searched for one that is not bookkeeping."""
+"""The number of txns in a batch that are searched for one that is not bookkeeping."""
 CALLS_MAX: Final = 2
 """One write of a transaction usually records the result of one call, and the start of the next."""
 
@@ -33,7 +33,7 @@ _STATUSES: Final = {"succeed": "succeeded", "failed": "rolled back", "aborting":
 class Description(NamedTuple):
     text: str
     is_bookkeeping: bool = False
-    """The cluster wrote it for itself, as it does heartbeats and clocks."""
+    """Whether the entry is internal to the cluster, like a heartbeat or a clock update."""
 
 
 def describe(entry: LogEntry) -> Description:
@@ -60,7 +60,7 @@ def _configuration(membership: Membership) -> Description:
 
 
 def _command(command: bytes) -> Description:
-    """Describe a command of the store. A malformed one raises what `describe` catches."""
+    """Describe a store command. A malformed command raises an error that `describe` catches."""
     if command[0] == CommandKind.CHECKED:
         command = command_pb2.CheckedCommand.FromString(command[KIND_BYTES:]).command
     if command[0] == CommandKind.SESSION:
@@ -83,8 +83,8 @@ def _command(command: bytes) -> Description:
             )
         case CommandKind.WRITES:
             writes = command_pb2.WritesRequest.FromString(body).commands
-            known = [each for each in writes[:BATCH_READ_MAX] if each[0] <= CommandKind.TXN]
-            return _first_of([_command(each) for each in known], len(writes))
+            supported = [each for each in writes[:BATCH_READ_MAX] if each[0] <= CommandKind.TXN]
+            return _first_of([_command(each) for each in supported], len(writes))
         case CommandKind.LEASE:
             action = command_pb2.LeaseCommand.FromString(body).WhichOneof("command")
             return Description(f"lease {action}", is_bookkeeping=action in ("renew", "time"))
@@ -103,7 +103,7 @@ def _command(command: bytes) -> Description:
 
 
 def _first_of(descriptions: Sequence[Description], count: int) -> Description:
-    """Describe `count` writes by the first that matters. Raises IndexError if there is none."""
+    """Describe `count` writes by the first significant one. Raises IndexError if there is none."""
     first = next((each for each in descriptions if not each.is_bookkeeping), descriptions[0])
     return first._replace(text=f"{first.text} and {count - 1} more") if count > 1 else first
 
@@ -114,8 +114,8 @@ def _put(put: rpc_pb2.PutRequest) -> Description:
 
 def _delete(delete: rpc_pb2.DeleteRangeRequest) -> Description:
     key, end = delete.key, delete.range_end
-    what = "delete" if not end else "delete prefix" if (key, end) == prefix_range(key) else "delete from"
-    return Description(f"{what} {abbreviated(key, KEY_BYTES_MAX)}", key.startswith(_RECORDS))
+    verb = "delete" if not end else "delete prefix" if (key, end) == prefix_range(key) else "delete from"
+    return Description(f"{verb} {abbreviated(key, KEY_BYTES_MAX)}", key.startswith(_RECORDS))
 
 
 def _txn(txn: rpc_pb2.TxnRequest) -> Description:
@@ -145,8 +145,8 @@ def _transaction_steps(txn: rpc_pb2.TxnRequest) -> Iterator[Description]:
 
 
 def _latest_calls(calls: object) -> str:
-    """Describe the last calls in a transaction's state. That of a long transaction has none."""
-    found: list[tuple[int, str]] = []
+    """Describe the last calls in a transaction's state. A long transaction's state omits them."""
+    described: list[tuple[int, str]] = []
     for name, call in calls.items() if isinstance(calls, dict) else ():
         match call:
             case {"number": int(number), "attempts": int(attempts)} if attempts:
@@ -156,5 +156,5 @@ def _latest_calls(calls: object) -> str:
                 if "running" in call and "ahead" in call:
                     result = "pending"
                 retry = f" (attempt {attempts})" if attempts > 1 else ""
-                found.append((number, f"{step} {result!s:.20}{retry}"))
-    return ", ".join(text for _, text in sorted(found)[-CALLS_MAX:])
+                described.append((number, f"{step} {result!s:.20}{retry}"))
+    return ", ".join(text for _, text in sorted(described)[-CALLS_MAX:])

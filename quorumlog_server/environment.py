@@ -1,8 +1,8 @@
 """Reads environment variables, and detects common ways in which files and tools mangle them.
 
 A `.env` file with Windows line endings leaves a carriage return at the end of each value. `docker run
---env-file` leaves quotes around it. A compose file passes an unset variable as an empty one. And nothing
-reports a mistyped name. None of that may lead to another data directory or another cluster.
+--env-file` leaves quotes around it. A compose file passes an unset variable as an empty one. A mistyped name
+goes unreported. None of these may silently select a different data directory or cluster.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ _OTHER_VARIABLES: Final = frozenset(
         "STORE_PASSWORD_FILE",
     )
 )
-"""Variables of other commands, and of the library for services."""
+"""Variables used by other commands and by the library for services."""
 
 _SERVICE_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)$")
-"""Endings of the variables that Kubernetes sets for a service called quorumlog-something."""
+"""Suffixes of the variables that Kubernetes sets for a service called quorumlog-something."""
 
 BYTE_ORDER_MARK: Final = "\ufeff"
-"""Some editors write it at the beginning of a file."""
+"""Some editors write this at the start of a file."""
 
 
 def read_variable(environ: Mapping[str, str], name: str) -> str | None:
@@ -64,12 +64,12 @@ def read_variable(environ: Mapping[str, str], name: str) -> str | None:
 
 def plain_setting(environ: Mapping[str, str], name: str) -> str | None:
     """Return the value of a variable without the quotes, spaces and line ending that an environment file
-    leaves around the value. For settings in which these cannot be meant."""
+    leaves around the value. Use it for settings that never contain these on purpose."""
     return unquoted(read_variable(environ, name) or "") or None
 
 
 def without_etcd_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment for a member that we start ourselves. The user's ETCD_* variables are meant for
+    """Return the environment for a member that quorumlog spawns. The user's ETCD_* variables are meant for
     another cluster."""
     return {
         name: value for name, value in environ.items() if not name.lstrip(BYTE_ORDER_MARK).startswith("ETCD_")
@@ -77,7 +77,7 @@ def without_etcd_variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def stray_part(text: str) -> str | None:
-    """Return what a name, path or token has that nobody would write on purpose; None if it is fine."""
+    """Describe any clearly unintended characters in a name, path or token, or return None."""
     if any(unicodedata.category(character) == "Cc" for character in text):
         return "a control character"
     if text != text.strip():
@@ -88,9 +88,9 @@ def stray_part(text: str) -> str | None:
 
 
 def unexpanded_directory(setting: str, path: str) -> Iterator[str]:
-    """Yield a warning if the path of a directory with data begins with `~` or `$`.
+    """Yield a warning if a data directory's path starts with `~` or `$`.
 
-    Expanding it would hide the data that is already there, and refusing it would break scripts that always
+    Expanding it would hide the data that is already there, and rejecting it would break scripts that always
     start in the same working directory.
     """
     if path.startswith(("~", "$")):
@@ -103,15 +103,15 @@ def unexpanded_directory(setting: str, path: str) -> Iterator[str]:
 
 
 def unknown_variables(environ: Mapping[str, str], settings: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each unknown variable with our prefix. `settings`: the variables of `serve`."""
+    """Yield a warning for each unknown variable with `ENV_PREFIX`. `settings` lists `serve`'s variables."""
     import difflib  # imported late: it takes 5 ms, and only `serve` needs it
 
     known = _OTHER_VARIABLES.union(settings)
-    endings = [name.removeprefix(ENV_PREFIX) for name in known]
+    suffixes = [name.removeprefix(ENV_PREFIX) for name in known]
     for name in sorted(environ):
         plain = name.removeprefix(BYTE_ORDER_MARK).upper()
         if not plain.startswith(ENV_PREFIX) or name in known or _SERVICE_VARIABLE.search(plain):
             continue
-        nearest = difflib.get_close_matches(plain.removeprefix(ENV_PREFIX), endings, n=1)
+        nearest = difflib.get_close_matches(plain.removeprefix(ENV_PREFIX), suffixes, n=1)
         hint = f": is {ENV_PREFIX}{nearest[0]} meant?" if nearest else ""
         yield f"the environment variable {name!r} is unknown, and does nothing{hint}"

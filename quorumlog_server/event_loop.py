@@ -11,10 +11,10 @@ import uvloop
 
 
 def run_to_end(main: Coroutine[Any, Any, None]) -> None:
-    """Run `main` on uvloop. Unlike with `asyncio.run`, its outcome counts even if no file descriptor is left.
+    """Run `main` on uvloop. Unlike `asyncio.run`, keep its outcome even if file descriptors run out.
 
-    uvloop needs two descriptors each time it starts, so also for the cleanup. Without them it raises OSError,
-    counts as running for ever, and cannot be closed. The process is about to exit, and does without.
+    uvloop needs two descriptors each time it starts, including for cleanup. Without them it raises OSError,
+    stays marked as running, and cannot be closed. The process is about to exit, so cleanup is skipped.
     """
     runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
     loop = runner.get_loop()

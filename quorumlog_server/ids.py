@@ -1,4 +1,4 @@
-"""The ids of clusters and members. Every member computes the same ones from the settings.
+"""Cluster and member ids. Every member derives the same ids from the settings.
 
 Ids are stored in data directories and compared between members, so these formulas can never change.
 """
@@ -12,14 +12,14 @@ from typing import Final
 from raft import NodeId, bootstrap
 
 NO_TOKEN: Final = ""
-"""The cluster token of a member that was made a cluster of its own: nobody knows the old one."""
+"""The cluster token of a member that was forced into a new cluster, since the old token is unknown."""
 
 
 def cluster_id(member_ids: Iterable[NodeId], base: bytes = b"") -> int:
-    """Return the id of the cluster that begins with these members.
+    """Return the id of the cluster with these initial members.
 
     `base` identifies the backup from which the cluster was restored (`kvstore.snapshots.restore.Base`,
-    packed). Only members that agree in both may talk to each other.
+    packed). Only members that agree on both may communicate.
     """
     text = b"".join(i.to_bytes(8) for i in sorted(member_ids)) + base
     return int.from_bytes(hashlib.sha1(text, usedforsecurity=False).digest()[:8]) or 1

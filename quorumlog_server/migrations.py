@@ -1,8 +1,8 @@
-"""What the server knows of old data directories: one without a marker file ignores the ETCD_* variables.
+"""Compatibility with old data directories: a directory without a marker file ignores the ETCD_* variables.
 
-Its member has always run without them. Where they are set for an etcd on the same machine, they must not move
-it to another directory or port. So only a new directory gets the empty file, before its identity, and a
-restart never adds it.
+Its member has always run without them. If they are set for an etcd on the same machine, they must not move
+the member to another directory or port. Only a new directory therefore gets the empty marker, before its
+identity; a restart never adds it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MARKER_NAME: Final = "reads-etcd-variables"
 
 
 def mark(data_dir: str) -> None:
-    """Create the file in a directory that is about to get its identity. Raises OSError."""
+    """Create the marker in a directory that is about to get its identity. Raises OSError."""
     Path(data_dir, MARKER_NAME).touch(0o600)
     sync_path(data_dir)
 

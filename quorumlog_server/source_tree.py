@@ -1,12 +1,12 @@
-"""The clone that this program runs from, if it does."""
+"""Locates the clone that this program runs from, if any."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-_ABOVE: Final = Path(__file__).parents[1]
-SOURCE_TREE: Final = _ABOVE if (_ABOVE / "cluster.sh").exists() else None
+_PARENT: Final = Path(__file__).parents[1]
+SOURCE_TREE: Final = _PARENT if (_PARENT / "cluster.sh").exists() else None
 """The source tree, or None if the package is installed."""
 
 

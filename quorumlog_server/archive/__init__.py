@@ -1,6 +1,6 @@
-"""The continuous backup: an *archive* holds copies of the state, its *bases*, and the log in *segments*.
+"""Continuous backup. An *archive* holds copies of the state (*bases*) and the log (in *segments*).
 
-An archive has commands, not watch events, so the store's own state machine reproduces revisions, leases and
-users. A base is a snapshot, not a backup: a backup lacks the sessions, which decide whether a command is a
-retry.
+An archive stores commands, not watch events, so that the store's own state machine reproduces revisions,
+leases and users. A base is a snapshot rather than a backup, because a backup omits the sessions that identify
+retried commands.
 """

@@ -1,10 +1,10 @@
 """Keeps an archive up to date with a cluster.
 
-One task polls for the log, and another takes bases and deletes old files. So the log is archived while a
-base is downloaded, and however long that takes, the commands after it are there at its end.
+One task polls for the log, and another takes bases and deletes old files. The log is thus archived while a
+base downloads, so the commands that follow the base are available however long the download takes.
 
-If the endpoints come to serve a cluster that was restored from the archived one, a new archive begins in the
-same directory. Any other cluster is refused, so an empty one never displaces the archive.
+If the endpoints start serving a cluster restored from the archived one, a new archive is started in the same
+directory. Any other cluster is rejected, so an empty cluster never displaces the archive.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ logger = logging.getLogger(__name__)
 
 POLL_S: Final = 0.1
 HEDGE_S: Final = 0.5
-"""After this time without an answer, the next member is asked too."""
+"""The time without a response after which the request is also sent to the next member."""
 TRANSFER_S: Final = 30.0
-"""How long a large answer may take, unless the client's timeout is longer."""
+"""How long a large response may take, unless the client's timeout is longer."""
 IDLE_RECORD_S: Final = 1.0
 """How often the archive records that nothing has changed."""
 RETRY_S: Final = 0.5
 BASE_RETRY_S_MAX: Final = 600.0
-"""The pause after a failed base doubles up to this, since each attempt costs a member a scan of its state."""
+"""The cap on the backoff after a failed base. Each attempt makes a member scan its whole state."""
 UNSYNCED_BYTES_MAX: Final = 8 * 1024 * 1024
-"""A base is synced as it grows, so that a sync of the log never waits for much of it."""
+"""A base is synced in steps of this size, so that a log sync never waits behind much unsynced data."""
 
 _UNSUPPORTED: Final = "a continuous backup needs a member of quorumlog, but no endpoint is one"
 
@@ -57,11 +57,11 @@ T = TypeVar("T")
 
 
 class _LogCompacted(Exception):
-    """No member that answers has the next entry."""
+    """No reachable member has the next entry."""
 
 
 class _OtherCluster(Exception):
-    """The members that answer have not written the archive. The message says what shows that."""
+    """The reachable members did not write the archive. The message gives the evidence."""
 
     def __init__(self, reason: str, origin: ArchiveOrigin) -> None:
         super().__init__(reason)
@@ -76,21 +76,21 @@ class Archiver:
         self._retention_s = retention_s
         self._writer = Writer(directory, base_interval_s)
         self._has_answer = False
-        """Whether a member has shown that the archive is its cluster's."""
+        """Whether a member has confirmed that the archive belongs to its cluster."""
         self._may_delete = asyncio.Event()
-        """Set at that answer, so that a mistaken command deletes nothing; or once the disk needs it."""
+        """Set on that confirmation (so a mistaken command deletes nothing), or after a disk error."""
         self._is_up_to_date = False
-        """Whether the archive has the last answer, and that was complete."""
+        """Whether the archive contains the last response, and that response was complete."""
         self._base: File | None = None
         """The newest base."""
         self._base_s = time.monotonic()
-        """The latest time at which that base can have been taken."""
+        """The latest time at which the newest base can have been taken."""
         self._gap_before = 0
         """The number of the segment that follows the last gap. No earlier base leads beyond it."""
         self._was_quick = False
-        """Whether the last commands came before another member was asked for them."""
+        """Whether the last commands arrived before the request was hedged."""
         self._problem = ""
-        """Why the log is not being archived, as it was last reported."""
+        """The last reported reason that the log is not being archived."""
 
     async def run(self) -> None:
         """Archive until cancelled. Raises ArchiveRefused, RequestRefused, and OSError if the directory cannot
@@ -115,7 +115,7 @@ class Archiver:
                 if needs_recovery:
                     self._writer.recover()
                     needs_recovery = False
-                self._writer.finish_segment_if_due()  # so that copies get the last writes of a lost cluster
+                self._writer.finish_segment_if_due()  # so that copies include a lost cluster's last writes
                 try:
                     await self._poll()
                 except _OtherCluster as other:
@@ -129,8 +129,8 @@ class Archiver:
             await asyncio.sleep(RETRY_S)
 
     def _handle_other_cluster(self, other: _OtherCluster) -> None:
-        """Begin an archive for a restored cluster. Refuse any other: at the start with ArchiveRefused, and
-        later by waiting, since members that have lost their disks may be restored soon."""
+        """Start a new archive for a restored cluster. For any other cluster, raise ArchiveRefused at startup,
+        and otherwise wait, since members that lost their disks may be restored soon."""
         origin = other.origin
         if is_successor(origin, archives_in(self._directory)):
             self._writer.begin_archive(origin)
@@ -159,15 +159,15 @@ class Archiver:
         writer, written_s, self._is_up_to_date = self._writer, -math.inf, False
         with suppress(_LogCompacted):
             await self._check_last_command()
-        self._was_quick = False  # the next commands may be large, and the reason for this retry
+        self._was_quick = False  # the next commands may be large, and may have caused this retry
         while True:
-            asked_ms = _now_ms()
+            requested_ms = _now_ms()
             response, after = await self._fetch_next()
             self._has_answer = True
             self._may_delete.set()
             record = response.record
             record.time_ms = _now_ms()
-            if record.time_ms - asked_ms > MOMENT_AGE_MS_MAX:
+            if record.time_ms - requested_ms > MOMENT_AGE_MS_MAX:
                 record.revision = 0  # the cluster may have moved on long ago
             if record.index != writer.index or time.monotonic() - written_s >= IDLE_RECORD_S:
                 if after != writer.index:
@@ -189,7 +189,7 @@ class Archiver:
             )
 
     async def _fetch_next(self) -> tuple[ArchiveLogResponse, int]:
-        """Return the next commands, and the index that they follow. After a gap, that is the present."""
+        """Return the next commands and the index they follow. After a gap, that is the current index."""
         after = self._writer.index
         try:
             response = await self._fetch(after)
@@ -200,7 +200,7 @@ class Archiver:
         return response, response.record.index if after is None else after
 
     async def _check_last_command(self) -> None:
-        """Refuse a cluster whose disks were all rolled back, and that has written other commands since."""
+        """Reject a cluster whose disks were all rolled back and that has written other commands since."""
         if (last := self._writer.last_command) is not None:
             response = await self._fetch(last.index - 1)
             if response.record.commands[:1] != [last]:
@@ -208,38 +208,38 @@ class Archiver:
                 raise _OtherCluster(reason, response.origin)
 
     async def _fetch(self, after: int | None) -> ArchiveLogResponse:
-        """Ask for the commands after an index.
+        """Fetch the commands after an index.
 
-        On a slow link, a large answer looks like a silent member, and asking others too would fill the link
-        with copies that all time out. So after a slow or failed call, a small request first finds a member
-        that answers, and that member gets more time.
+        On a slow link, a large response looks like an unresponsive member, and hedging would fill the link
+        with copies that all time out. After a slow or failed call, a small request therefore finds a
+        responsive member first, and that member gets a longer timeout.
         """
         was_quick, self._was_quick = self._was_quick, False
         if not was_quick:
             await self._request_log(None)
-        began_s, timeout_s = time.monotonic(), max(TRANSFER_S, self._client._timeout_s)
+        started_s, timeout_s = time.monotonic(), max(TRANSFER_S, self._client._timeout_s)
         response = await (
             self._request_log(after) if was_quick else self._request_log(after, timeout_s, timeout_s / 2)
         )
-        self._was_quick = time.monotonic() - began_s < HEDGE_S
+        self._was_quick = time.monotonic() - started_s < HEDGE_S
         return response
 
     async def _request_log(
         self, after: int | None, timeout_s: float | None = None, hedge_s: float = HEDGE_S
     ) -> ArchiveLogResponse:
-        """Request the log from one member after the other. Raises _LogCompacted, _OtherCluster,
+        """Request the log from each member in turn. Raises _LogCompacted, _OtherCluster,
         ArchiveRefused, ClientError."""
         request = ArchiveLogRequest(after=after, is_up_to_date=self._is_up_to_date)
         rejections: dict[str, Exception] = {}
 
         def verdict() -> Exception | None:
-            """Return the most informative rejection. One from the archived cluster comes first."""
+            """Return the most informative rejection, preferring those from the archived cluster."""
             kinds = (_LogCompacted, _OtherCluster)
             return next(
                 (each for kind in kinds for each in rejections.values() if isinstance(each, kind)), None
             )
 
-        async def ask(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:
+        async def request_from(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:
             endpoint = connection.endpoint
             try:
                 response = await connection.call(ARCHIVE_LOG, request, deadline, REQUIRE_LEADER)
@@ -248,7 +248,7 @@ class Archiver:
                     raise
                 rejections[endpoint] = error
             else:
-                if (own := self._writer.origin) and (reason := difference(own, response.origin)):
+                if (archived := self._writer.origin) and (reason := difference(archived, response.origin)):
                     rejections[endpoint] = _OtherCluster(reason, response.origin)
                 elif response.HasField("record"):
                     return response
@@ -259,7 +259,7 @@ class Archiver:
             raise Unavailable(_UNSUPPORTED, code="UNAVAILABLE", endpoint=endpoint)
 
         try:
-            return await self._client._calls.first_answer(ask, timeout_s, hedge_s)
+            return await self._client._calls.first_answer(request_from, timeout_s, hedge_s)
         except Unavailable as error:
             raise verdict() or error from None
 
@@ -270,7 +270,7 @@ class Archiver:
         is_surveyed, pause_s, cleaned_segment = False, RETRY_S, -1
         while True:
             try:
-                if cleaned_segment != self._writer.number or self._problem:  # which may be a full disk
+                if cleaned_segment != self._writer.number or self._problem:  # the problem may be a full disk
                     cleaned_segment = self._writer.number
                     await self._delete_expired()
                 if not self._problem and self._writer.index is not None:
@@ -286,8 +286,8 @@ class Archiver:
             await asyncio.sleep(pause_s)
 
     async def _delete_expired(self) -> None:
-        """Delete what has expired by two measures: by the wall clock, and by the number of later bases with
-        the time since the last. So a clock that jumps cannot end the retention at once."""
+        """Delete the files that expired both by the wall clock and by the count of later bases plus the time
+        since the last one. A clock jump thus cannot expire everything at once."""
         uncounted_s = self._retention_s - (time.monotonic() - self._base_s)
         spared = max(math.ceil(uncounted_s / self._base_interval_s), 0)
         old_ms = (now_ms := _now_ms()) - int(self._retention_s * 1000)
@@ -309,7 +309,7 @@ class Archiver:
             return False  # a segment has one base at most
         if self._base is None or not self._has_base or (header := intact_header(self._base)) is None:
             return True
-        return abs(_now_ms() - header.time_ms) >= self._base_interval_s * 1000  # the clock may have gone back
+        return abs(_now_ms() - header.time_ms) >= self._base_interval_s * 1000  # the clock may have jumped
 
     async def _take_base(self) -> File:
         """Download a base from the first member that delivers one. Raises ClientError, OSError."""
@@ -324,15 +324,15 @@ class Archiver:
     async def _download_base(self, endpoint: str) -> File:
         writer, synced_bytes = self._writer, 0
         base, origin = File(self._directory, writer.number, files.BASE), writer.origin
-        own = ArchiveHeader(directory_id=writer.directory_id, first_number=writer.first_number)
-        # A connection of its own, so that no poll waits behind the base.
+        identity = ArchiveHeader(directory_id=writer.directory_id, first_number=writer.first_number)
+        # Use a separate connection, so that no poll waits behind the base.
         async with (
             self._client.elsewhere(endpoint) as client,
             aclosing(client._calls.stream(ARCHIVE_BASE, ArchiveBaseRequest())) as responses,
         ):
             header = (await anext(responses)).header
             header.time_ms = _now_ms()
-            header.MergeFrom(own)
+            header.MergeFrom(identity)
             if origin is None or writer.index is None or difference(origin, header.origin):
                 raise Unavailable("it belongs to another cluster", code="UNAVAILABLE", endpoint=endpoint)
             with PartFile(base.path) as part:
@@ -354,7 +354,7 @@ def _now_ms() -> int:
 
 
 async def _in_thread(work: Callable[[OnProgress], T]) -> T:
-    """Run `work` in a thread. Once this is cancelled, its next report of progress ends it."""
+    """Run `work` in a thread. After a cancellation, it is aborted at its next progress report."""
     is_wanted = True
 
     def check(stage: str, fraction: float) -> None:

@@ -1,15 +1,15 @@
-"""The archives in a directory, and which of them is the newest.
+"""Lists the archives in a directory, and determines the newest.
 
-An archive follows one cluster. A directory has several after a restore, and so does a copy that was also the
-target of an archiver's earlier directory. The numbers of files say nothing about their order then, and one
-clock reading is no proof. An archive *supersedes* another only in these cases:
+An archive follows one cluster. A directory holds several archives after a restore, as does a copy that also
+mirrored an archiver's earlier directory. File numbers then do not reflect their order, and a single clock
+reading proves nothing. An archive *supersedes* another only in these cases:
 
-    one directory     the archiver has begun it later there, which it does only for a restored cluster
+    one directory     the archiver started it later, which it does only for a restored cluster
     one cluster       it reaches at least as far in the log, and the clock agrees
-    a restore         its cluster was restored from the other's, and it began after the other had ended
+    a restore         its cluster was restored from the other's, and it started after the other ended
 
-If none supersedes all others, directly or not, the user must choose. So the archive of a cluster that was
-wiped, or is a stranger, never passes for the newest.
+If no archive supersedes all others, directly or transitively, the user must choose. The archive of a wiped
+or unrelated cluster is thus never mistaken for the newest.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Archive:
 
     @property
     def number(self) -> int:
-        """The name by which users choose it."""
+        """The number by which users select this archive."""
         return self.header.first_number or self.files[0].number
 
     def add(self, file: File, header: ArchiveHeader | None) -> None:
@@ -60,7 +60,7 @@ class Archive:
 
     @property
     def end(self) -> Position:
-        """How far it reaches. This reads its last segment."""
+        """The last position in the archive. This reads the last segment."""
         if self._end is None:
             last = self.last_header
             for segment in [file for file in self.files if file.kind != BASE][-1:]:
@@ -71,13 +71,13 @@ class Archive:
         return self._end
 
     def is_continued_by(self, file: File, header: ArchiveHeader) -> bool:
-        own = self.header
-        if (header.directory_id, header.first_number) != (own.directory_id, own.first_number):
+        current = self.header
+        if (header.directory_id, header.first_number) != (current.directory_id, current.first_number):
             return False
         if header.directory_id:
             return True
-        # The archives of 0.12.0 have no ids. All begin at 1, so in a copy one may overwrite part of another.
-        if difference(own.origin, header.origin):
+        # Archives from 0.12.0 have no ids. All start at 1, so in a copy one may overwrite part of another.
+        if difference(current.origin, header.origin):
             return False
         if file.kind == BASE and header.index < self._last_base.log_index:
             return False
@@ -98,7 +98,7 @@ class Archive:
 
 
 def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str | None:
-    """Return what shows that `origin` is another cluster than `known`; None if nothing does."""
+    """Return the evidence that `origin` and `known` are different clusters, or None."""
     if origin.cluster_id != known.cluster_id:
         return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
     before = {member.id: member.incarnation for member in known.members}
@@ -118,18 +118,18 @@ def archives_in(directory: str) -> list[Archive]:
             continue
         except FileDamaged:
             header = None
-        fitting = [each for each in archives if header and each.is_continued_by(file, header)]
-        if not fitting and archives and not (header and archives[-1].header.version):
-            # Without a header, a file goes with its neighbour.
-            fitting = archives[-1:] if file.number <= archives[-1].files[-1].number + 1 else []
-        archive = max(fitting, key=lambda each: each.last_header, default=Archive())
+        candidates = [each for each in archives if header and each.is_continued_by(file, header)]
+        if not candidates and archives and not (header and archives[-1].header.version):
+            # A file without a header belongs to its neighbour's archive.
+            candidates = archives[-1:] if file.number <= archives[-1].files[-1].number + 1 else []
+        archive = max(candidates, key=lambda each: each.last_header, default=Archive())
         archive.add(file, header)
         archives = [*(each for each in archives if each is not archive), archive]
     return archives
 
 
 def newest_of(archives: Sequence[Archive]) -> Archive | None:
-    """Return the archive that supersedes all others; None if there is no such one."""
+    """Return the archive that supersedes all others, or None."""
     for candidate in reversed(archives):
         reached = [candidate]
         for later in reached:
@@ -140,8 +140,8 @@ def newest_of(archives: Sequence[Archive]) -> Archive | None:
 
 
 def is_successor(origin: ArchiveOrigin, archives: Sequence[Archive]) -> bool:
-    """Return whether a cluster is new to these archives, and was restored from one of their clusters, or from
-    the same as one of them."""
+    """Return whether a cluster is new to these archives and was restored from one of their clusters, or from
+    the parent of one."""
     known = [archive.header.origin for archive in archives]
     family = {number for each in known for number in (each.cluster_id, each.parent_cluster_id)} - {0}
     return origin.parent_cluster_id in family and all(difference(each, origin) for each in known)

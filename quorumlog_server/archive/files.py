@@ -1,7 +1,7 @@
-"""The stored format of an archive. Later releases must read it.
+"""The on-disk format of an archive. Later releases must read it.
 
-    N.qlog         a segment: a header, and the commands that follow those of segment N - 1
-    N.qlog.open    the segment that is being written. It may end within a record
+    N.qlog         a segment: a header, and the commands that follow segment N - 1
+    N.qlog.open    the segment that is being written. It may end mid-record
     N.qbase        a base: a header, and the chunks of a snapshot (kvstore.snapshots.chunks). It was taken
                    while segment N was open, so it needs no earlier segment
 
@@ -9,8 +9,8 @@
     record    length of the payload (4 bytes), CRC-32 of the payload (4), CRC-32 of those 8 bytes (4), payload
 
 N has ten decimal digits. A directory may hold several archives (catalog.py). Numbers are big endian. Headers
-and the records of segments are the messages of proto/kvstore/pb/archive.proto. The length has a checksum of
-its own, so damage never passes for a torn tail.
+and segment records are messages from proto/kvstore/pb/archive.proto. The length has its own checksum, so
+damage is never mistaken for a torn tail.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ HEAD_BYTES: Final = _FIELDS.size + _CRC.size
 
 
 class ArchiveRefused(Exception):
-    """The archive cannot be used as was asked. The message says why, and what to do."""
+    """The archive cannot be used as requested. The message explains why and what to do."""
 
 
 class FileDamaged(Exception):
@@ -82,7 +82,7 @@ class File(NamedTuple):
             return file.seek(0, os.SEEK_END)
 
     def header(self) -> ArchiveHeader | None:
-        """Return None for an open segment that has no header yet."""
+        """Return the header, or None for an open segment that has no header yet."""
         with closing(self.payloads()) as payloads:
             if (payload := next(payloads, None)) is None:
                 return None
@@ -95,7 +95,7 @@ class File(NamedTuple):
         return header
 
     def payloads(self) -> Generator[bytes, None, None]:
-        """Yield the verified payload of each record, beginning with the header."""
+        """Yield the verified payload of each record, starting with the header."""
         with self._open() as file:
             offset = 0
             try:
@@ -124,7 +124,7 @@ class File(NamedTuple):
         except FileNotFoundError:
             if self.kind != OPEN_SEGMENT:
                 raise
-            return self._replace(kind=SEGMENT)._open()  # the archiver has finished it meanwhile
+            return self._replace(kind=SEGMENT)._open()  # the archiver finished it meanwhile
 
 
 def _read(file: BinaryIO, size_bytes: int) -> bytes:
@@ -137,13 +137,13 @@ def list_files(directory: str) -> list[File]:
     """Return the files of an archive by number, each base before its segment. Raises OSError."""
     names = filter(None, map(_NAME.fullmatch, os.listdir(directory)))
     files = {File(directory, int(name[1]), name[2]) for name in names}
-    # A tool that copies the directory, and deletes nothing, leaves old copies of open segments.
+    # A tool that copies the directory without deleting leaves old copies of open segments.
     stale = {file._replace(kind=OPEN_SEGMENT) for file in files if file.kind == SEGMENT}
     return sorted(files - stale)
 
 
 def intact_header(file: File) -> ArchiveHeader | None:
-    """Return the header of `file`; None if it has none that can be read."""
+    """Return the header of `file`, or None if it is missing or unreadable."""
     try:
         return file.header()
     except (FileDamaged, FileNotFoundError):

@@ -1,4 +1,4 @@
-"""Rebuilds the state of a moment in a scratch store, and saves it as an ordinary backup."""
+"""Rebuilds the state at a moment in a scratch store, and saves it as an ordinary backup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raft import Command
 
 _BATCHES: Final = (CommandKind.PUTS, CommandKind.TXNS, CommandKind.WRITES)
 _GARBAGE_BYTES_MIN: Final = 16 * 1024 * 1024
-"""The replay waits for the collector once the garbage exceeds this, and the state."""
+"""The replay waits for the collector once the garbage exceeds both this size and the live state."""
 _POLL_S: Final = 0.001
 
 
@@ -38,8 +38,8 @@ def save(
     target: BinaryIO,
     on_progress: OnProgress,
 ) -> None:
-    """Write a backup of the moment that `survey` has planned. `revision`: stop at the write that makes this
-    revision. `work`: an empty scratch directory. Raises ArchiveRefused, FileDamaged, StateError, OSError."""
+    """Write a backup of the moment planned by `survey`, stopping at the write that produces `revision`, if
+    given. `work` is an empty scratch directory. Raises ArchiveRefused, FileDamaged, StateError, OSError."""
     assert survey.plan is not None
     moment = survey.plan.moment
     header = moment.base.header()
@@ -81,7 +81,7 @@ def _load(store: Store, base: File, index: int, on_progress: OnProgress) -> None
 async def _replay(
     store: Store, segments: list[File], plan: Plan, revision: int | None, on_progress: OnProgress
 ) -> ArchiveRecord | None:
-    """Return the last record that was needed."""
+    """Replay the planned commands, and return the last record used."""
     start, end = store.applied_index, max(plan.moment.log_index, plan.through)
     records, record = _records_after(start, segments), None
     while store.applied_index < end:
@@ -99,18 +99,18 @@ async def _replay(
             )
         if store.flush_wanted():
             store.flush()
-        await _let_space_be_freed(store)
+        await _reclaim_space(store)
         on_progress("replaying", (record.index - start) / (end - start))
     return record
 
 
-async def _let_space_be_freed(store: Store) -> None:
+async def _reclaim_space(store: Store) -> None:
     """Wait for the background work, so that compacted history does not fill the scratch directory."""
 
     async def wait_while(is_busy: Callable[[], bool]) -> None:
         while is_busy():
             await asyncio.sleep(_POLL_S)
-            store.apply([], store.applied_index)  # raises if that work has failed
+            store.apply([], store.applied_index)  # raises if the background work failed
 
     has_compacted = not store.is_swept
     await asyncio.sleep(0)
@@ -121,9 +121,9 @@ async def _let_space_be_freed(store: Store) -> None:
 
 
 def _records_after(index: int, segments: list[File]) -> Iterator[ArchiveRecord]:
-    """Yield the records that continue the log after `index`. Raises ArchiveRefused where there is none."""
+    """Yield the records that continue the log after `index`. Raises ArchiveRefused when they run out."""
     for file in segments:
-        with suppress(FileDamaged):  # the next segment may have the rest again
+        with suppress(FileDamaged):  # the next segment may repeat the lost records
             if (header := file.header()) is None or header.index > index:
                 break
             for record in map(ArchiveRecord.FromString, islice(file.payloads(), 1, None)):
@@ -134,7 +134,7 @@ def _records_after(index: int, segments: list[File]) -> Iterator[ArchiveRecord]:
 
 
 def _apply_until(store: Store, commands: list[_Replayed], revision: int) -> bool:
-    """Apply one write at a time. Stop and return True when the store has this revision."""
+    """Apply one write at a time. Stop and return True when the store reaches `revision`."""
     for command in commands:
         for data in single_writes(command.data):
             # The entry counts as applied only after its last write.
@@ -145,7 +145,7 @@ def _apply_until(store: Store, commands: list[_Replayed], revision: int) -> bool
 
 
 def single_writes(command: bytes) -> Iterator[bytes]:
-    """Split a command into ones with the same total effect, each of which makes at most one revision."""
+    """Split a command into equivalent commands that each produce at most one revision."""
     precondition, inner = split_checked(command)
     kind, body = inner[0] if inner else 0, inner[KIND_BYTES:]
     if precondition is not None:
@@ -158,7 +158,7 @@ def single_writes(command: bytes) -> Iterator[bytes]:
             yield in_sessions([tag], each)
     elif kind == CommandKind.LEASE and (expired := LeaseCommand.FromString(body).expire.ids):
         for lease_id in expired:
-            alone = LeaseCommand(expire=Leases(ids=[lease_id]))
-            yield encode_command(CommandKind.LEASE, alone.SerializeToString())
+            single = LeaseCommand(expire=Leases(ids=[lease_id]))
+            yield encode_command(CommandKind.LEASE, single.SerializeToString())
     else:
         yield command

@@ -1,11 +1,11 @@
 """Verifies an archive, and finds the moments that it can restore.
 
-A record that the archiver received while it was up to date is a *moment*: the state at its index had every
-write that was acknowledged before the poll, and none from after its time. A moment can be restored if an
-intact base and all commands since lead to it. Such moments form *spans*.
+A record that the archiver received while up to date is a *moment*: the state at its index includes every
+write acknowledged before the poll, and none made after the record's time. A moment can be restored from an
+intact base and all the commands in between. Restorable moments form *spans*.
 
-The log has no times. So if the archiver was away, and has fetched the commands later, each of their revisions
-can be restored, but none of the times in between: a new span begins. So it does when the clock steps back.
+The log has no timestamps. If the archiver was down and fetched the commands later, each of their revisions
+can be restored, but none of the times in between, so a new span starts. A backward clock step starts one too.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from kvstore.snapshots.progress import OnProgress, no_progress
 from quorumlog_server.archive.files import BASE, OPEN_SEGMENT, File, FileDamaged, intact_header
 
 MOMENT_AGE_MS_MAX: Final = 5000
-"""A moment stands for the time until the next one, if that follows so soon or has the same state. This covers
-an election."""
+"""A moment covers the time until the next one if the gap is at most this long, or the state is the same. The
+limit allows for an election."""
 
 
 class Moment(NamedTuple):
@@ -29,7 +29,7 @@ class Moment(NamedTuple):
     revision: int
     time_ms: int
     base: File
-    """The newest base that leads to it."""
+    """The newest base that leads to this moment."""
 
 
 @dataclass(slots=True)
@@ -37,17 +37,17 @@ class Span:
     first: Moment
     last: Moment
     follows_gap: bool
-    """Whether commands are missing before it. Otherwise only their times are unknown."""
+    """Whether commands are missing before this span. Otherwise only their times are unknown."""
 
 
 class Target(NamedTuple):
-    """The moment that a user asks for. With neither field, the newest."""
+    """The moment requested by a user; the newest if neither field is set."""
 
     time_ms: int | None = None
     revision: int | None = None
 
     def is_between(self, earlier: Moment | ArchiveHeader, later: Moment | None = None) -> bool:
-        """Whether it is reached after `earlier`, and before the end of the moment `later`."""
+        """Return whether the target lies after `earlier` and before the end of the moment `later`."""
         if self.revision is not None:
             return earlier.revision < self.revision and (later is None or self.revision <= later.revision)
         if self.time_ms is not None:
@@ -59,14 +59,14 @@ NEWEST: Final = Target()
 
 
 class Plan(NamedTuple):
-    """How to restore a target: replay up to `moment`, and if necessary on to the log index `through`."""
+    """A restore plan: replay up to `moment`, and continue if necessary to the log index `through`."""
 
     moment: Moment
     through: int
 
     @property
     def passes_moment(self) -> bool:
-        """Whether it replays commands of which neither the time nor the revision is known."""
+        """Whether the plan replays commands whose time and revision are both unknown."""
         return self.through > self.moment.log_index
 
 
@@ -87,7 +87,7 @@ class Survey:
                     fraction = read_bytes / max(size_bytes, read_bytes)
                     on_progress("verifying", (done + fraction) / len(self.files))
             except FileNotFoundError:
-                if file.kind != OPEN_SEGMENT:  # it has just expired, and so have all files before it
+                if file.kind != OPEN_SEGMENT:  # it just expired, along with all earlier files
                     self._reset()
             except FileDamaged as error:
                 self.damage.append(str(error))
@@ -98,7 +98,7 @@ class Survey:
         self.spans: list[Span] = []
         self.damage: list[str] = []
         self.plan: Plan | None = None
-        """None if `target` cannot be restored."""
+        """The plan for `target`; None if it cannot be restored."""
         self.tail: Plan | None = None
         """The plan for the newest writes; None if they cannot be restored."""
         self.begins_in_gap = False
@@ -170,7 +170,7 @@ class Survey:
         else:
             self.spans.append(Span(moment, moment, follows_gap))
         if self.plan is not None:
-            return  # if the clock has shown a time twice, the first counts
+            return  # if the clock repeated a time, the first occurrence wins
         if last is not None and self._target.is_between(last, moment):
             if self._target.revision is not None:
                 self.plan = Plan(last, moment.log_index)
@@ -181,7 +181,7 @@ class Survey:
 
 
 def survey_for(files: Sequence[File], target: Target, on_progress: OnProgress) -> Survey:
-    """Return a survey with a plan for `target`, from as few files as possible; or else one of all files."""
+    """Return a survey with a plan for `target` from as few files as possible, or else a full survey."""
     for position, file in reversed(list(enumerate(files))):
         if file.kind == BASE and (header := intact_header(file)) and target.is_between(header):
             survey = Survey(files[position:], target, on_progress)

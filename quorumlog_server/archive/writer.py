@@ -1,7 +1,7 @@
 """Appends to an archive, and deletes its old files.
 
-Each record is synced before the next one is written. So a crash, or a write that fails, leaves at most a torn
-record at the end of the open segment, and an unfinished base. `Writer.recover` removes both.
+Each record is synced before the next is written, so a crash or failed write leaves at most a torn record at
+the end of the open segment and an unfinished base. `Writer.recover` removes both.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ logger = logging.getLogger(__name__)
 
 SEGMENT_BYTES_MAX: Final = 64 * 1024 * 1024
 SEGMENT_S_MAX: Final = 300.0
-"""A copy of only the finished files lacks at most this much."""
+"""The maximum age of a segment, which bounds what a copy of only the finished files is missing."""
 _FIRST_NUMBER_MAX: Final = 9 * 10**9
-"""Leaves room in ten digits, whatever the clock shows."""
+"""Keeps file numbers within ten digits, regardless of the clock."""
 
 
 @contextmanager
 def locked(directory: str) -> Iterator[None]:
-    """Create the directory if necessary, and keep other archivers out. Raises ArchiveRefused, OSError."""
+    """Create the directory if necessary, and lock out other archivers. Raises ArchiveRefused, OSError."""
     os.makedirs(directory, 0o700, exist_ok=True)
     sync_path(os.path.dirname(os.path.abspath(directory)))
     with open(os.path.join(directory, "lock"), "ab", opener=_private) as lock:
@@ -67,7 +67,7 @@ class Writer:
         """The number of the newest segment."""
         self.directory_id = 0
         self.first_number: int | None = None
-        """None if the next segment begins an archive."""
+        """The number of the archive's first segment; None if the next segment starts an archive."""
         self.origin: ArchiveOrigin | None = None
         self.index: int | None = None
         """The log index up to which the archive is complete; None if it has no segment."""
@@ -76,10 +76,10 @@ class Writer:
     def recover(self) -> None:
         """Find the end of the archive, and finish a segment that was left open."""
         self.close()
-        found = list_files(self._directory)
-        if found and found[-1].kind == files.OPEN_SEGMENT and intact_header(found[-1]) is None:
-            os.unlink(found.pop().path)
-        self.number = found[-1].number if found else 0
+        existing = list_files(self._directory)
+        if existing and existing[-1].kind == files.OPEN_SEGMENT and intact_header(existing[-1]) is None:
+            os.unlink(existing.pop().path)
+        self.number = existing[-1].number if existing else 0
         self.index = self.last_command = self.first_number = None
         if not (archives := [each for each in archives_in(self._directory) if each.header.version]):
             return
@@ -111,7 +111,7 @@ class Writer:
         return index, command
 
     def begin_archive(self, origin: ArchiveOrigin) -> None:
-        """Leave the present archive as it is, and append to a new one from now on."""
+        """Finish the current archive, and direct further appends to a new one."""
         self.finish_segment()
         self.origin = origin
         self.index = self.last_command = self.first_number = None
@@ -131,8 +131,8 @@ class Writer:
     def _open_segment(self, header: ArchiveHeader) -> None:
         number = self.number + 1
         if self.first_number is None:
-            # From the Unix time on, so that in a copy it overwrites no archive of an earlier directory. A
-            # number is left out, so that even a file without a header shows to which archive it belongs.
+            # Start at the Unix time, so that in a copy no archive from an earlier directory is overwritten.
+            # Skip a number, so that even a file without a header can be assigned to its archive.
             number = self.first_number = max(number + 1, min(header.time_ms // 1000, _FIRST_NUMBER_MAX))
             self.directory_id = self.directory_id or secrets.randbits(64)
         header.directory_id, header.first_number = self.directory_id, self.first_number
@@ -175,23 +175,23 @@ class Writer:
 def delete_before(
     directory: str, time_ms: int, on_progress: OnProgress, *, now_ms: int, spared_bases: int = 0
 ) -> None:
-    """Delete the files that no moment from `time_ms` on needs, also those of earlier archives. The base that
-    replaces them is verified first. It is none of the last `spared_bases`, whatever times those have.
+    """Delete the files, including earlier archives', that no moment from `time_ms` on needs. The base that
+    replaces them is verified first, and is never one of the last `spared_bases`, regardless of their times.
     Blocking. Raises OSError."""
-    found = list_files(directory)
-    bases = [file for file in found if file.kind == files.BASE]
+    existing = list_files(directory)
+    bases = [file for file in existing if file.kind == files.BASE]
     headers = ((base, intact_header(base)) for base in bases[: max(len(bases) - spared_bases, 0)])
-    # The clock may have been wrong for a base. One from the future must not hold up the later ones, and one
-    # that looks old does not count after a recent one.
+    # A base's timestamp may be wrong. A base dated in the future must not block later bases, and a base
+    # that looks old is ignored if it follows a recent one.
     dated = ((base, header.time_ms) for base, header in headers if header and header.time_ms <= now_ms)
     for base, _ in reversed(list(takewhile(lambda each: each[1] <= time_ms, dated))):
-        needless = [file for file in found if file.number < base.number]
-        if not needless:
+        obsolete = [file for file in existing if file.number < base.number]
+        if not obsolete:
             return
         with suppress(FileDamaged):
             for _ in base.payloads():
                 on_progress("verifying", 0.0)
-            for file in needless:
+            for file in obsolete:
                 os.unlink(file.path)
-            logger.info("deleted %d files before %s", len(needless), base.name)
+            logger.info("deleted %d files before %s", len(obsolete), base.name)
             return

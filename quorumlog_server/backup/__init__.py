@@ -1,1 +1,1 @@
-"""Backup and recovery: restore a backup, read the data of a stopped member, turn it into a new cluster."""
+"""Backup and recovery: restores backups, reads a stopped member's data, and turns it into a new cluster."""

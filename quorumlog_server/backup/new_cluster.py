@@ -1,20 +1,20 @@
 """Turns a member whose cluster has permanently lost its majority into the only member of a new cluster.
 
 This saves a backup of the member and restores it in the same data directory, so that the member starts with
-the flags that it had:
+its existing flags:
 
     DIR/new-cluster-*/            the backup and the new member are built here
     DIR/old-cluster-ID/new/       the new member, complete
-    DIR/                          it moves here. What was here moves to DIR/old-cluster-ID, the old log last
-    DIR/old-cluster-ID/           a data directory like any other, until somebody removes it
+    DIR/                          its final place. The old files move to DIR/old-cluster-ID, the old log last
+    DIR/old-cluster-ID/           an ordinary data directory, kept until an operator removes it
 
-Like every restored cluster, the new one has its own cluster id, incarnation, empty log and first start. So
-it admits no member of the old cluster (restore.py). Its revision is raised, its leases are renewed, and
-its ack policy is suspended (report.py).
+Like every restored cluster, the new one has its own cluster id, incarnation, empty log and first start, so it
+admits no member of the old cluster (restore.py). Its revision is bumped, its leases are renewed, and its ack
+policy is suspended (report.py).
 
-After a crash before the old identity has moved, the old member is as it was. After a later one `serve`
-refuses the directory, because the identity is missing or does not fit the log; `finish` resumes from there.
-Once the old log has moved, the directory is that of the new member.
+A crash before the old identity is moved leaves the old member intact. After a later crash, `serve` rejects
+the directory because the identity is missing or does not match the log, and `finish` resumes from there. Once
+the old log is moved, the directory belongs to the new member.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def own_entry(stopped: Stopped) -> InitialMember:
 
 
 def survivor_of(stopped: Stopped) -> Survivor:
-    """Return what the member knows of its old cluster. Raises StorageError."""
+    """Return the member's view of its old cluster. Raises StorageError."""
     directory, published = stopped.found.directory, stopped.member.store.published_members()
     assert directory is not None
     earlier = stopped.undismissed_recovery()
@@ -79,14 +79,14 @@ def survivor_of(stopped: Stopped) -> Survivor:
 def prepare(
     stopped: Stopped, bump_revision: int, warn: Callable[[str], None] = lambda warning: None
 ) -> tuple[str, SnapshotSummary]:
-    """Build the new member. Return the directory in which it waits for `finish`, and a summary of its state.
-    `warn` is told beforehand if the disk may be too small.
+    """Build the new member. Return the directory in which it is staged for `finish`, and a summary of its
+    state. `warn` is called beforehand if the disk may be too small.
 
-    Raises StorageError, StateError and OSError; then nothing has changed.
+    Raises StorageError, StateError and OSError, in which case nothing is changed.
     """
     directory = stopped.found.directory
     assert directory is not None
-    own = own_entry(stopped)
+    entry = own_entry(stopped)
     for name in os.listdir(directory.path):
         path = os.path.join(directory.path, name)
         if os.path.ismount(path):
@@ -104,8 +104,8 @@ def prepare(
         file.seek(0)
         for warning in space_warnings(file, new, SpaceLimits(reserve_bytes=0)):
             warn(warning)
-        node_id = member_id(own.peer_urls, NO_TOKEN)
-        summary = build(file, size_bytes, node_id, {node_id: own}, new, bump_revision, survivor_of(stopped))
+        node_id = member_id(entry.peer_urls, NO_TOKEN)
+        summary = build(file, size_bytes, node_id, {node_id: entry}, new, bump_revision, survivor_of(stopped))
     kept = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")
     shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # left by an earlier attempt
     os.makedirs(kept, 0o700, exist_ok=True)
@@ -116,7 +116,7 @@ def prepare(
 
 
 def finish(data_dir: str, kept: str) -> None:
-    """Replace the old member by the new one. Call it again after a crash. Raises OSError."""
+    """Replace the old member with the new one. Call it again after a crash. Raises OSError."""
     new = os.path.join(kept, NEW)
     if IDENTITY in os.listdir(new):
         for name in sorted(os.listdir(data_dir), key=lambda name: name != IDENTITY):

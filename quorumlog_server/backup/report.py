@@ -1,4 +1,4 @@
-"""What a recovery does to revisions and to the ack policy, and which acknowledged writes it can lose.
+"""Determines a recovery's effect on revisions and the ack policy, and which acknowledged writes it can lose.
 
 These are pure functions. `force-new-cluster` and the restores print their results, and `doctor` repeats them.
 """
@@ -20,17 +20,17 @@ _YEAR_2026_S: Final = 1_767_225_600
 _CLOCK_REVISION_MAX: Final = 2**52
 """Reached in 2168. Revisions stay exact as floating-point numbers."""
 BUMP_WITHOUT_CLOCK: Final = 2**30
-"""What force-new-cluster adds if `safe_bump` has no answer. It must not fail in the middle of a failover."""
+"""The bump for force-new-cluster if `safe_bump` returns None, since it must not fail during a failover."""
 
 
 def safe_bump(revision: int, saved_s: float, now_s: float) -> int | None:
-    """Return by how much to raise `revision`, to get beyond any that was made since it was saved. Return None
-    if the clock cannot tell: it is out of range, or not past `saved_s`.
+    """Return the bump that takes `revision` past every revision created since it was saved. Return None if
+    the clock is unusable: out of range, or not past `saved_s`.
 
-    The new revision is the number of microseconds since 2026. No cluster writes that fast, so this passes the
-    old cluster, and all that were recovered earlier, from whichever backup. A fixed margin would put a
-    cluster ahead of the clock, where the next recovery does not pass it. Data that was ahead when it was
-    saved keeps its lead, and so does data without a time (0).
+    The new revision is the number of microseconds since 2026. No cluster writes that fast, so it exceeds the
+    revisions of the old cluster and of every earlier recovery, from any backup. A fixed margin would put a
+    cluster ahead of the clock, where the next recovery could not overtake it. Data that was ahead when saved
+    keeps its lead, as does data without a timestamp (0).
     """
     saved, now = (int((unix_s - _YEAR_2026_S) * 1_000_000) for unix_s in (saved_s, now_s))
     bump = now - min(revision, max(saved, 0))
@@ -45,11 +45,11 @@ class Survivor(NamedTuple):
     names: Mapping[NodeId, str]
     has_lost_data: bool = False
     suspended_policy: str = ""
-    """The policy that an earlier recovery has suspended, if no operator has decided on it since."""
+    """The policy suspended by an earlier recovery, if no operator has decided on it since."""
 
     @property
     def has_all_writes(self) -> bool:
-        """Whether it has every write that was acknowledged under this configuration."""
+        """Whether the survivor has every write that was acknowledged under this configuration."""
         return not self.has_lost_data and self._is_required({self.node_id})
 
     def recovery(self) -> Recovery:
@@ -82,7 +82,7 @@ class Survivor(NamedTuple):
         return f"Acknowledged writes can be missing: {reason}"
 
     def _is_required(self, members: Set[NodeId]) -> bool:
-        """Whether no write can have been acknowledged without one of `members`."""
+        """Return whether every acknowledged write required one of `members`."""
         old = self.membership
         if not old.has_quorum(old.members - members):
             return True
@@ -93,12 +93,12 @@ class Survivor(NamedTuple):
             learners_next=old.learners_next - members,
         )
         policy = old.ack.policy
-        # A joint configuration ends by itself, and its leader may be a member that does not count.
+        # A joint configuration ends automatically, and its leader may be a member that does not count.
         is_enforced = policy.on_timeout is OnTimeout.FAIL and not old.is_joint
         return is_enforced and bool(unsatisfiable_reasons(policy.requirement, others))
 
     def _required_site(self) -> Set[NodeId]:
-        """Return members that share a label with this one, and of which every write needed one; or none."""
+        """Return a site (members sharing a label with this one) that acknowledged every write, if any."""
         labels = dict(self.membership.labels)
         sites = ({i for i in labels if label in labels[i]} for label in labels.get(self.node_id, ()))
         return min(filter(self._is_required, sites), key=len, default=set())
@@ -108,7 +108,7 @@ class Survivor(NamedTuple):
 
 
 def backup_recovery(summary: SnapshotSummary) -> Recovery:
-    """Return what a restore of one of our backups tells the operator."""
+    """Return the operator's report for restoring a quorumlog backup."""
     header, policy = summary.header, summary.ack_policy
     if policy is None:
         text = "the ack policy is off, and the backup does not say whether there was one"

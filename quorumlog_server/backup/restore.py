@@ -1,18 +1,17 @@
-"""Creates the data directory of a member of a new cluster from a backup, or from a snapshot of etcd.
+"""Creates a member's data directory for a new cluster, from a backup or an etcd snapshot.
 
     DIR/restoring-*/      everything is built here and synced: identity, state and restored.json
     DIR/                  then it is moved here, identity.json last
 
-So DIR may be the mount point of a volume, which cannot be renamed. A crash before the first move leaves
-restoring-*, which the next restore removes. After the last move the member is complete. In
-between, `serve` refuses the state, because it does not fit a member that was not restored. A directory that
-holds anything is never touched.
+DIR itself is never renamed, so it may be a mount point. A crash before the first move leaves restoring-*,
+which the next restore removes. After the last move the member is complete. In between, `serve` rejects the
+state because it does not match an unrestored member. A non-empty directory is never touched.
 
-Members of a restored cluster do not learn the content of the backup from each other. Each must begin with
-the same state, or they would differ forever without noticing. So the state that they begin with is part of
-the cluster id (`quorumlog_server.ids`), and members refuse a peer with another one: one restored from another
-file, one that was not restored, and members of the old cluster, whatever their flags. The
-amount by which the revision is raised is part of that state, so all members need the same (ADR 0022).
+Members of a restored cluster do not replicate the backup's content to each other. All must start with the
+same state, or they would silently diverge forever. The initial state is therefore part of the cluster id
+(`quorumlog_server.ids`), and members reject any peer with a different id, regardless of its flags: a peer
+restored from another file, an unrestored peer, or a member of the old cluster. The revision bump is part of
+the initial state, so all members must use the same bump (ADR 0022).
 """
 
 from __future__ import annotations
@@ -40,20 +39,19 @@ from quorumlog_server.migrations import MARKER_NAME, mark
 from raft import DataDirectory, InitialMember, NodeId, sync_path
 
 NEW_NAMES: Final = ("state", RESTORED_NAME, MARKER_NAME, "identity.json")
-"""Everything that a new member begins with. Only the last one makes it a member."""
+"""The initial files of a new member. Only the last makes the directory a member."""
 WORK_PREFIX: Final = "restoring-"
 LOST_AND_FOUND: Final = "lost+found"
 """File systems have this directory at their root."""
 LOCK: Final = "LOCK"
-"""An empty member leaves this file if it was refused, or has waited in vain."""
+"""The file left behind by an empty member that was rejected or never managed to join."""
 
 STATE_BYTES_PER_FILE_BYTE_MAX: Final = 4
-"""A snapshot of etcd has a key and its value once. A state has the value twice, and the key three times."""
+"""An etcd snapshot stores each key and value once. A state stores the value twice and the key three times."""
 
 
 def check_is_new(data_dir: str) -> None:
-    """Raise FileExistsError unless `data_dir` is missing or an empty directory. Raises
-    OSError."""
+    """Raise FileExistsError unless `data_dir` is missing or an empty directory. Raises OSError."""
     if os.path.lexists(data_dir) and not os.path.isdir(data_dir):
         raise FileExistsError(f"{data_dir} is there already, and is not a directory")
     if has_etcd_data(data_dir):
@@ -67,14 +65,14 @@ def check_is_new(data_dir: str) -> None:
 
 
 class ClockUnusable(Exception):
-    """The clock cannot give a safe revision. The message says why, and what to do."""
+    """The clock cannot provide a safe revision. The message explains why and what to do."""
 
 
 def default_bump(file: BinaryIO) -> int:
-    """Return the `safe_bump` for a backup, or a snapshot of etcd, and rewind it. Raises ClockUnusable,
+    """Return the `safe_bump` for a backup or an etcd snapshot, and rewind the file. Raises ClockUnusable,
     SnapshotUnusable, OSError."""
     revision, saved_ms, now_s = 0, 0, time.time()
-    if not is_from_etcd(file):  # that has no time, so its revision makes no difference
+    if not is_from_etcd(file):  # an etcd snapshot has no timestamp, so its revision is irrelevant
         reader = SnapshotReader(file, os.fstat(file.fileno()).st_size)
         reader.check_end()
         revision, saved_ms = reader.header.revision, reader.header.time_ms
@@ -105,12 +103,12 @@ def restore(
 ) -> SnapshotSummary:
     """Create `data_dir` for one of the `members` of a new cluster. Return a summary of the backup.
 
-    Raises StorageError and what `restore_state` raises, and then leaves nothing behind.
+    Raises StorageError and the errors of `restore_state`. A failure leaves nothing behind.
     """
     target = os.path.abspath(data_dir)
     size_bytes = os.fstat(file.fileno()).st_size
     check_is_new(target)
-    is_made = not os.path.isdir(target)
+    was_created = not os.path.isdir(target)
     os.makedirs(target, mode=0o700, exist_ok=True)
     try:
         with scratch_directory(target, WORK_PREFIX) as work:
@@ -127,12 +125,12 @@ def restore(
             )
             mark(work)
             if os.geteuid() == 0:
-                with suppress(PermissionError):  # root of a container may lack this right
+                with suppress(PermissionError):  # root in a container may lack this capability
                     give_to_owner(target, work)
             check_is_new(target)
             move_in(work, target)
     except BaseException:
-        if is_made:
+        if was_created:
             with suppress(OSError):
                 os.rmdir(target)
         raise
@@ -141,8 +139,8 @@ def restore(
 
 
 def give_to_owner(old: str, *made: str) -> None:
-    """Give the directories `made`, with everything in them, to the owner of the path `old`. The member may
-    run as another user than the operator. Raises OSError."""
+    """Recursively chown the directories `made` to the owner of the path `old`. The member may run as a
+    different user than the operator. Raises OSError."""
     owner = os.stat(old)
     if owner.st_uid != os.geteuid():
         for top in made:
@@ -153,7 +151,7 @@ def give_to_owner(old: str, *made: str) -> None:
 
 
 def move_in(work: str, target: str) -> None:
-    """Move what `build` made in `work` to `target`, where it becomes a member. Call it again after a crash.
+    """Move `build`'s output from `work` to `target`, making it a member. Call this again after a crash.
     Raises OSError."""
     for name in NEW_NAMES:
         with suppress(FileNotFoundError):  # it was moved before a crash
@@ -174,9 +172,9 @@ def build(
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
-    """Create the files of a member in `work`, for `move_in`. Raises what `restore` raises.
+    """Create the files of a member in `work`, for `move_in`. Raises the same errors as `restore`.
 
-    `survivor`: the member that continues alone, if the backup was just made from its data.
+    `survivor` is the member that continues alone, if the backup was just made from its data.
     """
     state_path = os.path.join(work, "state")
     summary = restore_state(
@@ -201,12 +199,12 @@ def build(
         assert os.path.samefile(directory.state_path, state_path)
         header = summary.header
         origin = "etcd" if summary.is_from_etcd else f"{header.cluster_id:x}"
-        more: dict[str, object] = {"from_cluster": origin, "revision": header.revision}
+        extra_fields: dict[str, object] = {"from_cluster": origin, "revision": header.revision}
         recovery = backup_recovery(summary) if survivor is None else survivor.recovery()
         is_unknown = survivor is None and summary.ack_policy is None and not summary.is_from_etcd
         if recovery.policy or is_unknown:  # otherwise an operator has nothing to decide
-            more["recovery"] = {"policy": recovery.policy, "report": recovery.report}
-        write_note(work, base, more)
+            extra_fields["recovery"] = {"policy": recovery.policy, "report": recovery.report}
+        write_note(work, base, extra_fields)
     finally:
         directory.close()
     return summary
@@ -221,13 +219,13 @@ def space_warnings(
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
 ) -> list[str]:
-    """Return what may be too small for restoring `file` into `data_dir`, which need not exist yet.
+    """Return disk space and quota warnings for restoring `file` into `data_dir`, which need not exist yet.
 
-    `copies`: how many members are restored to that disk. Unless there is plenty of space, this reads the
+    `copies` is the number of members restored to that disk. Unless there is plenty of space, this reads the
     whole file, and rewinds it. Raises SnapshotUnusable, OSError.
 
-    It refuses nothing: tables are compressed, and so are some file systems. A restore that runs out of space
-    fails, and leaves nothing behind.
+    These are only warnings, because tables and some file systems are compressed. A restore that runs out of
+    space fails and leaves nothing behind.
     """
     size_bytes = os.fstat(file.fileno()).st_size
     disk_bytes = free_bytes(_nearest_existing(data_dir))

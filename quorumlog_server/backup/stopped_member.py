@@ -22,14 +22,14 @@ class Stopped(NamedTuple):
     member: StoppedMember
     found: Inspection
     work: str
-    """A temporary directory, removed at the end."""
+    """A temporary directory, removed on exit."""
 
     def undismissed_recovery(self) -> Recovery | None:
-        """Return the recovery that made its cluster, unless that was dismissed. Raises StorageError."""
+        """Return the recovery that created the cluster, unless it was dismissed. Raises StorageError."""
         return undismissed_recovery(self.member.store.published_members(), read_recovery(self.found.path))
 
     def ack_policy(self) -> str | None:
-        """Return the ack policy for its backup. A log that has lost data cannot tell. Raises StorageError."""
+        """Return the ack policy for a backup, or None if the log lost data. Raises StorageError."""
         if self.member.replayed.has_lost_data:
             return None
         return policy_to_back_up(logged_membership(self.found).ack.policy, self.undismissed_recovery())
@@ -47,8 +47,8 @@ def stopped_member(
 ) -> Iterator[Stopped]:
     """Lock the data directory, so that no member starts on it meanwhile, and yield its content.
 
-    `is_served`: the state is served to clients, so it includes only entries known to be committed. It takes
-    no space on the disk of the data directory if `work_parent` is on another one. `salvages`: see
+    With `is_served`, the state is served to clients, so it includes only entries known to be committed. It
+    uses no space on the data directory's disk if `work_parent` is on another disk. For `salvages`, see
     StoppedMember.
 
     Raises StorageError (also if no member ever used the directory, or one is running), StateError, OSError.

@@ -1,1 +1,1 @@
-"""Runs the coordinator of transactions in a server process, with its tokens, secrets and notifications."""
+"""Runs the transaction coordinator in a server process, with its tokens, secrets and notifications."""

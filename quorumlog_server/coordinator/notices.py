@@ -1,14 +1,14 @@
 """Notifies operators of transactions that need attention: by webhook, command or email.
 
-The file of --coordinator-notify-file has a line for each recipient: how long transactions must have needed
-attention, and whom to notify.
+The --coordinator-notify-file has one line per recipient: how long transactions must have needed attention,
+and the recipient to notify.
 
     0m  https://chat.example/hooks/operators whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw
     0m  mailto:operators@example.com
     1h  /usr/local/bin/call-an-engineer
 
-Webhooks are signed and retried as Standard Webhooks says (version 1.0.0). A command gets the same JSON on
-standard input.
+Webhooks are signed and retried as specified by Standard Webhooks (version 1.0.0). A command gets the same
+JSON on standard input.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from quorumlog_server.settings.addresses import is_https
 logger = logging.getLogger("quorumlog.serve")
 
 TIMEOUT_S: Final = 15.0
-"""The least that Standard Webhooks recommends."""
+"""The minimum recommended by Standard Webhooks."""
 SENDMAIL: Final = "/usr/sbin/sendmail"
 _OVERLOADED: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 class _Failed(Exception):
-    """A recipient has answered that it did not take a notice. The message has no secret."""
+    """A recipient rejected a notice. The message contains no secrets."""
 
     def __init__(self, message: str, undelivered: Undelivered) -> None:
         super().__init__(message)
@@ -55,13 +55,13 @@ class _Failed(Exception):
 
 
 def read(path: str) -> list[Recipient]:
-    """Read the file. Raises ValueError and OSError."""
+    """Read the recipients from a file. Raises ValueError and OSError."""
     with open(path, "rb") as file:
         return parse(decoded(file.read()))
 
 
 def parse(text: str) -> list[Recipient]:
-    """Parse the file. Raises ValueError, with the number of the line and without its content."""
+    """Parse a recipients file. Raises ValueError, with the line's number but not its content."""
     recipients = []
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()
@@ -112,19 +112,19 @@ async def deliver(recipient: Recipient, notice: Notice) -> Undelivered | None:
     except _Failed as error:
         problem, undelivered = str(error), error.undelivered
     except Exception as error:  # one failing recipient must not block the others
-        # Other messages may contain the URL of a webhook, of which even the path is often secret.
+        # Other messages may contain a webhook URL, and even its path is often secret.
         is_safe = isinstance(error, OSError) and "://" not in str(error)
         problem = (str(error) if is_safe else "") or type(error).__name__
         undelivered = Undelivered(is_overloaded=isinstance(error, TimeoutError))
     else:
         return None
-    then = "this node sends it no more" if undelivered.retry_after_s == inf else "will retry"
-    logger.warning("a notification about %s was not delivered: %s; %s", notice.cause, problem, then)
+    outcome = "this node sends it no more" if undelivered.retry_after_s == inf else "will retry"
+    logger.warning("a notification about %s was not delivered: %s; %s", notice.cause, problem, outcome)
     return undelivered
 
 
 async def _post(recipient: Recipient, notice: Notice) -> None:
-    """Deliver the notice. Raises _Failed, and the errors of aiohttp."""
+    """Post the notice to a webhook. Raises _Failed and aiohttp's errors."""
     import aiohttp
 
     body = _content(notice).encode()
@@ -145,11 +145,11 @@ async def _post(recipient: Recipient, notice: Notice) -> None:
 
 
 async def _run(command: Sequence[str], text: bytes) -> None:
-    """Deliver the notice. Raises _Failed and OSError."""
-    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    """Run `command` with `text` on standard input. Raises _Failed and OSError."""
+    pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     # Without `env`, the command would inherit the server's own setting for grpcio's fork handlers.
     process = await asyncio.create_subprocess_exec(
-        *command, stdin=pipe, stdout=nothing, stderr=nothing, env=dict(os.environ)
+        *command, stdin=pipe, stdout=devnull, stderr=devnull, env=dict(os.environ)
     )
     try:
         await process.communicate(text)

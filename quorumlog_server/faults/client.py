@@ -1,6 +1,6 @@
-"""The client of a member's fault injection, and what both sides of the socket share.
+"""The fault injection client, and the definitions shared by both ends of the socket.
 
-It imports little: a command must not load what a member needs.
+This module keeps its imports light, since a command must not load a member's dependencies.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ SOCKET_NAME: Final = "faults.sock"
 _DESCRIPTORS: Final = "/proc/self/fd"
 
 COMPACT_TIMEOUT_S: Final = 15.0
-"""How long a member tries to compact its log, which takes a new segment and a flush of the store."""
+"""How long a member tries to compact its log, which requires a new segment and a store flush."""
 
 LINE_BYTES_MAX: Final = 64 * 1024
-"""Size limit of a request. The largest useful one names every member twice."""
+"""The size limit of a request. The largest useful request names every member twice."""
 
 ANSWER_BYTES_MAX: Final = 1024 * 1024
 
 DELAY_MS_MAX: Final = 60_000
 LOSS_PERCENT_MAX: Final = 100
-"""The limits of a member (raft's LinkRule), copied so that bad values fail before any member is asked."""
+"""A member's limits (raft's LinkRule), copied so that bad values fail before any member is contacted."""
 
 
 class AskError(Exception):
-    """No answer came. The text is one line for the user."""
+    """A request got no response. The message is a single user-facing line."""
 
 
 class NotRunning(AskError):
-    """No member listens there. Nothing was sent."""
+    """No member is listening on the socket. Nothing was sent."""
 
 
 class NoAnswer(AskError):
-    """The request was sent. If it changes anything, the member may still carry it out."""
+    """The request was sent. If it changes anything, the member may still execute it."""
 
 
 def delay_ms(text: str) -> int:
-    """Return the milliseconds of "100", "100ms" or "1s". Raises ValueError with one line for the user."""
+    """Parse "100", "100ms" or "1s" as milliseconds. Raises ValueError with a user-facing message."""
     with suppress(ValueError):
         delay = round(duration_s(text, plain_s=0.001) * 1000, 6)
         if delay.is_integer() and delay <= DELAY_MS_MAX:
@@ -54,7 +54,7 @@ def delay_ms(text: str) -> int:
 
 
 def loss_percent(text: str) -> float:
-    """Return the percentage of "5", "2.5" or "5%". Raises ValueError with one line for the user."""
+    """Parse "5", "2.5" or "5%" as a percentage. Raises ValueError with a user-facing message."""
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)\s*%?", plain(text))
     if match is None or float(match[1]) > LOSS_PERCENT_MAX:
         raise ValueError(f"{text!r} is not a percentage from 0 to {LOSS_PERCENT_MAX}")
@@ -63,9 +63,9 @@ def loss_percent(text: str) -> float:
 
 @contextmanager
 def socket_path(data_dir: str) -> Iterator[str]:
-    """Yield a path of the socket that is short enough. Systems allow about 100 bytes, and data directories
-    are often deeper. Raises OSError, for example if the directory does not exist."""
-    if os.path.isdir(_DESCRIPTORS):  # this way needs no writable directory
+    """Yield a short path to the socket. Socket paths are limited to about 100 bytes, and data directory paths
+    are often longer. Raises OSError, for example if the directory does not exist."""
+    if os.path.isdir(_DESCRIPTORS):  # this method needs no writable directory
         directory = os.open(data_dir, os.O_RDONLY | os.O_DIRECTORY)
         try:
             yield f"{_DESCRIPTORS}/{directory}/{SOCKET_NAME}"
@@ -80,8 +80,8 @@ def socket_path(data_dir: str) -> Iterator[str]:
 
 
 class PendingRequest:
-    """A request in flight. Creating it sends the request, and `answer` waits, so that one can ask many
-    members at once."""
+    """A request in flight. The constructor sends it and `answer` waits for the response, so that many
+    members can be queried concurrently."""
 
     def __init__(self, data_dir: str, request: Mapping[str, Any], timeout_s: float) -> None:
         """Send the request. Raises NotRunning."""
@@ -100,7 +100,7 @@ class PendingRequest:
             ) from None
 
     def answer(self) -> dict[str, Any]:
-        """Wait for the answer, once. Raises NoAnswer."""
+        """Wait for the response. Call this only once. Raises NoAnswer."""
         try:
             with self._socket, self._socket.makefile("rb") as stream:
                 line = stream.readline(ANSWER_BYTES_MAX)
@@ -118,12 +118,12 @@ class PendingRequest:
 
 
 def peer_name(peer: Mapping[str, Any]) -> str:
-    """Return the name of a member in an answer, or its id while the name is unknown."""
+    """Return the name of a member in a response, or its id while the name is unknown."""
     return peer["name"] or f"{peer['id']:x}"
 
 
 def describe_links(links: Iterable[Mapping[str, Any]]) -> str:
-    """Describe the links of an answer in one word, e.g. cut=n2,n3;cut-to=n4;slow=100ms:n2,n3;flaky=5%:n2.
+    """Describe the links in a response in one word, e.g. cut=n2,n3;cut-to=n4;slow=100ms:n2,n3;flaky=5%:n2.
     Return "none" if no link has a fault."""
     kinds: dict[str, dict[str, set[str]]] = {}
     for link in links:
@@ -133,7 +133,7 @@ def describe_links(links: Iterable[Mapping[str, Any]]) -> str:
     parts = []
     for kind, peers in sorted(kinds.items()):
         for suffix, directions in (("", {"out", "in"}), ("-to", {"out"}), ("-from", {"in"})):
-            names = sorted(peer for peer, found in peers.items() if found == directions)
+            names = sorted(peer for peer, faulty in peers.items() if faulty == directions)
             if names:
                 name, _, amount = kind.partition("=")
                 parts.append(f"{name}{suffix}={amount}{':' if amount else ''}{','.join(names)}")
@@ -150,7 +150,7 @@ def _kinds(link: Mapping[str, Any]) -> Iterator[str]:
 
 
 def describe_counters(counters: Mapping[str, int]) -> str:
-    """Return the counters of an answer as a sentence."""
+    """Format a response's counters as a sentence."""
     dropped = counters["dropped_cut"] + counters["dropped_loss"] + counters["dropped_overflow"]
     return (
         f"dropped {dropped} messages (cut {counters['dropped_cut']}, lost {counters['dropped_loss']}, queue "

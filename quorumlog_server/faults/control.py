@@ -1,8 +1,8 @@
 """Fault injection in a running member, controlled through a UNIX socket in its data directory.
 
-This needs --enable-fault-injection. Whoever may write to the socket can cut the member off, so only its
-owner may use it (mode 0600), and it is reachable through no network. Each request is a line of JSON, and
-gets a line as its answer:
+This requires --enable-fault-injection. Anyone who can write to the socket can partition the member, so only
+its owner may use it (mode 0600), and it is not reachable over a network. Each request and each response is
+one line of JSON:
 
     {"op": "show"}
     {"op": "observe", "after": 120}
@@ -14,10 +14,10 @@ gets a line as its answer:
     {"ok": true, "member": ..., "links": [...], "counters": {...}}
     {"ok": false, "error": "..."}
 
-`set` changes what it names, link by link in the given order, and leaves the rest. If anything in it is
-wrong, it changes nothing. A member is named by its name, its id (in hexadecimal) or a peer URL.
-`observe` is `show` with one more field, "raft": this member's part in Raft, for the live view.
-`compact` drops the applied entries from the Raft log. Its answer has the last of them as "compacted_index".
+`set` updates the given fields, link by link in order, and leaves the rest unchanged. If any part is invalid,
+it changes nothing. A member is identified by its name, its id (in hexadecimal) or a peer URL.
+`observe` is `show` with an extra field, "raft": this member's Raft state, for the live view.
+`compact` drops the applied entries from the Raft log, and returns the last index as "compacted_index".
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from raft.internal import policy_index
 SOCKET_MODE: Final = 0o600
 
 CLIENTS_MAX: Final = 16
-"""Connections at a time. Others are refused: a script that leaks connections must not fill the memory."""
+"""The limit on concurrent connections, so that a script that leaks them cannot exhaust memory."""
 
 LINKS_MAX: Final = 256
 
@@ -65,10 +65,10 @@ _DIRECTIONS: Final[Mapping[str, tuple[Direction, ...]]] = {
 
 OLDEST_ENTRIES_MAX: Final = 8
 NEWEST_ENTRIES_MAX: Final = 48
-"""An observation has at most this many entries, without those in the middle. The oldest show what has
-replaced uncommitted ones."""
+"""An observation includes at most this many of the oldest and newest entries. The oldest show what replaced
+uncommitted entries."""
 READ_BYTES_MAX: Final = 1024 * 1024
-"""Reading stops at either end after this much data, since the event loop waits meanwhile."""
+"""Reading stops at either end after this much data, since it blocks the event loop."""
 
 
 class MemberName(NamedTuple):
@@ -79,11 +79,11 @@ class MemberName(NamedTuple):
 
 
 class FaultRequestError(ValueError):
-    """The request cannot be carried out. Nothing was changed."""
+    """The request is invalid. Nothing was changed."""
 
 
 class FaultControl:
-    """Carries out the requests that arrive at the socket."""
+    """Executes the requests that arrive at the socket."""
 
     def __init__(
         self,
@@ -93,30 +93,30 @@ class FaultControl:
         observe: Callable[[LogIndex], dict[str, Any]],
         compact: Callable[[], Awaitable[LogIndex]],
     ) -> None:
-        """Control `transport`. `members` returns all members known now, including this one. `observe` and
-        `compact` carry out those requests."""
+        """Control `transport`. `members` returns all currently known members, including this one. `observe`
+        and `compact` implement the operations of the same names."""
         self._compact = compact
         self._observe = observe
-        self._own = own
+        self._own_id = own
         self._transport = transport
         self._members = members
 
     async def answer(self, line: bytes) -> dict[str, Any]:
-        """Return the answer to one line, whatever it holds."""
+        """Return the response to one request line, even a malformed one."""
         try:
             # Numbers may be too large for Python, and brackets nested too deeply.
             request = json.loads(line)
-            more = await self._carry_out(request)
+            extra_fields = await self._execute(request)
         except (FaultRequestError, RaftError, TimeoutError) as error:
             return failure(str(error))
         except (ValueError, OverflowError, RecursionError):
             return failure(
                 "not a request: one JSON object on one line, as `quorumlog manual fault-testing` shows"
             )
-        return self._state() | more
+        return self._state() | extra_fields
 
-    async def _carry_out(self, request: Any) -> dict[str, Any]:
-        """Return the fields that only the answer to this operation has."""
+    async def _execute(self, request: Any) -> dict[str, Any]:
+        """Execute a request, and return the operation-specific response fields."""
         if not isinstance(request, dict):
             raise FaultRequestError("a request is a JSON object")
         op = request.get("op")
@@ -138,7 +138,7 @@ class FaultControl:
     def _set(self, changes: Any) -> None:
         if not isinstance(changes, list) or not 0 < len(changes) <= LINKS_MAX:
             raise FaultRequestError(f"links: a list of 1 to {LINKS_MAX} changes")
-        others = [member for member in self._members() if member.node_id != self._own]
+        others = [member for member in self._members() if member.node_id != self._own_id]
         rules = dict(self._transport.rules)
         for change in changes:
             if not isinstance(change, dict):
@@ -175,11 +175,11 @@ class FaultControl:
                     "waiting": self._transport.waiting(link),
                 }
             )
-        # Sorted by member: the order in which the rules were made helps nobody.
+        # Sort by member, since the order in which the rules were created is irrelevant.
         links.sort(key=lambda link: (peer_name(link["peer"]), link["direction"] == Direction.IN.value))
         return {
             "ok": True,
-            "member": _shown(members.get(self._own, MemberName(self._own, "", ()))),
+            "member": _shown(members.get(self._own_id, MemberName(self._own_id, "", ()))),
             "links": links,
             "counters": asdict(self._transport.fault_stats),
         }
@@ -194,16 +194,16 @@ def _shown(member: MemberName) -> dict[str, Any]:
 
 
 def _find(text: str, others: Iterable[MemberName]) -> NodeId:
-    found = {
+    matches = {
         member.node_id
         for member in others
         if (text and text in (member.name, f"{member.node_id:x}"))
         or text.rstrip("/").lower() in [url.rstrip("/").lower() for url in member.peer_urls]
     }
-    if len(found) != 1:
-        what = "several other members are" if found else "no other member is"
-        raise FaultRequestError(f"{what} called {text!r} here")
-    return found.pop()
+    if len(matches) != 1:
+        subject = "several other members are" if matches else "no other member is"
+        raise FaultRequestError(f"{subject} called {text!r} here")
+    return matches.pop()
 
 
 def _check_keys(request: Mapping[str, Any], allowed: set[str]) -> None:
@@ -242,7 +242,7 @@ def _changed(rule: LinkRule, fields: Mapping[str, Any]) -> LinkRule:
 
 
 class FaultSocket:
-    """The server on the UNIX socket. Nothing that a client does can end the member."""
+    """The server on the UNIX socket. No client behaviour can bring down the member."""
 
     def __init__(self, data_dir: str, control: FaultControl) -> None:
         self._data_dir = data_dir
@@ -251,7 +251,7 @@ class FaultSocket:
         self._clients: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
 
     async def start(self) -> None:
-        """Listen. Raises ListenError. The caller holds the lock of the data directory, so an existing
+        """Start listening. Raises ListenError. The caller holds the data directory's lock, so any existing
         socket was left by a killed process."""
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
@@ -259,7 +259,7 @@ class FaultSocket:
                 with suppress(FileNotFoundError):
                     os.unlink(path)
                 listener.bind(path)
-                # Nobody can connect yet: the socket does not listen.
+                # No client can connect yet, since the socket is not listening.
                 os.chmod(path, SOCKET_MODE)
             listener.listen()
             listener.setblocking(False)
@@ -272,7 +272,7 @@ class FaultSocket:
             ) from error
 
     async def stop(self) -> None:
-        """Remove the socket and end every connection."""
+        """Remove the socket and close every connection."""
         if self._server is None:
             return
         self._server.close()
@@ -323,8 +323,8 @@ def _send(writer: asyncio.StreamWriter, answer: Mapping[str, Any]) -> None:
 def observe(node: Node, store: Store, after: LogIndex) -> dict[str, Any]:
     """Return the state of this member, with its entries after the index `after`. Raises StorageError.
 
-    It is computed on request from what the member has anyway, and sends no message. So it also works in a
-    minority, and costs nothing while nobody asks. The cost of one answer does not grow with the load.
+    The state is computed on demand from local data, without sending messages. This works in a minority too,
+    and costs nothing while unused. The cost of a response does not grow with the load.
     """
     status = node.status()
     return {
@@ -381,7 +381,7 @@ def _policy(node: Node) -> dict[str, Any] | None:
 
 
 def _replication(node: Node, status: NodeStatus) -> dict[str, Any] | None:
-    """Return how far the members have the log. Only the leader knows that without asking."""
+    """Return the members' replication progress, which only the leader has locally."""
     if status.leader != status.node_id:
         return None
     view = node.acks

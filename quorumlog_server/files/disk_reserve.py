@@ -1,12 +1,11 @@
-"""Free disk space that a member keeps for itself, so that it can always start and clean up.
+"""Reserves free disk space for a member, so that it can always start and clean up.
 
-When less than the reserve is free, new writes are refused (`kvstore.tasks.space`). Deletes, compactions,
-LevelDB's own work and the next file of the log go on, and may use the reserve.
+When less than the reserve is free, new writes are rejected (`kvstore.tasks.space`). Deletes, compactions,
+LevelDB's background work and log rotation continue, and may use the reserve.
 
-But other programs may fill the same disk, also while the member is down. So the member also preallocates a
-ballast file, a third the size of the reserve. LevelDB resumes its merges at a start, and they write before
-they remove anything. The member removes the file when it needs the space itself, and recreates it as soon as
-it can.
+Other programs may fill the same disk, even while the member is down, so the member also preallocates a
+ballast file a third the size of the reserve. LevelDB resumes its merges at startup, and they write before
+they delete anything. The member removes the file when it needs the space, and recreates it when it can.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ logger = logging.getLogger("quorumlog.serve")
 
 FILE_NAME: Final = "reserve"
 _SEPARATE: Final = ("log", "state")
-"""Parts of a data directory that may be on disks of their own."""
+"""Parts of a data directory that may be on separate disks."""
 _WRITE_BYTES_MAX: Final = 1 << 20
 RECENT_S: Final = 20.0
 """How long a shortage is remembered: longer than a member takes to stop after a failed write."""
@@ -38,24 +37,24 @@ class DiskReserve:
         self._short_s = -math.inf
 
     def open(self) -> None:
-        """Free the space that a start needs."""
+        """Free the space that startup needs."""
         if self._has_ballast and free_bytes(self._data_dir) < self._reserve_bytes // 2:
             self._remove_ballast()
 
     def free_bytes(self) -> int:
-        """Return the free space, not counting the reserve's file."""
+        """Return the free space, not counting the ballast file."""
         return min([free_bytes(self._data_dir), *self._free_elsewhere()])
 
     @property
     def start_bytes(self) -> int:
-        """The free space that a start may need."""
+        """The free space that startup may need."""
         return self._file_bytes
 
     def has_space_for_start(self) -> bool:
         return self.free_bytes() >= self.start_bytes
 
     def has_spare_space(self) -> bool:
-        """Return whether clearly more than the reserve is free, so that writes can go on."""
+        """Return whether clearly more than the reserve is free, so that writes can continue."""
         return self.spare_bytes() >= 0
 
     def was_short(self) -> bool:
@@ -67,7 +66,7 @@ class DiskReserve:
         return self.free_bytes() - self._reserve_bytes * 5 // 4
 
     def adjust(self) -> None:
-        """Remove the file if its space is needed, and create it if there is room for it."""
+        """Remove the ballast if its space is needed, or create it if it fits."""
         free = free_bytes(self._data_dir)
         if free < self._reserve_bytes:
             self._short_s = time.monotonic()
@@ -77,7 +76,7 @@ class DiskReserve:
             self.replenish()
 
     def replenish(self) -> None:
-        """Create the file if it is missing, and there is room for it."""
+        """Create the ballast if it is missing and fits."""
         reserve = self._reserve_bytes
         if (
             not self._has_ballast
@@ -111,7 +110,7 @@ class DiskReserve:
 
 
 def _allocate(descriptor: int, size_bytes: int) -> None:
-    """Make an empty file occupy this much of its disk. Raises OSError."""
+    """Allocate `size_bytes` of disk space to an empty file. Raises OSError."""
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(descriptor, 0, size_bytes)
     else:
@@ -120,6 +119,6 @@ def _allocate(descriptor: int, size_bytes: int) -> None:
 
 
 def free_bytes(path: str) -> int:
-    """Return what may still be written to the disk of `path`. Raises OSError."""
-    found = os.statvfs(path)
-    return found.f_bavail * found.f_frsize
+    """Return the bytes available on the disk of `path`. Raises OSError."""
+    stats = os.statvfs(path)
+    return stats.f_bavail * stats.f_frsize

@@ -13,7 +13,7 @@ HOW_TO_MIGRATE: Final = (
 
 _WAL_FILE: Final = "????????????????-????????????????.wal"
 _PATTERNS: Final = ("member/snap", "member/wal", "*/member/snap/db", "snap/db", f"wal/{_WAL_FILE}", _WAL_FILE)
-"""What is in etcd's --data-dir, in the directory above it, in the directory `member`, and in --wal-dir."""
+"""Glob patterns that match in etcd's --data-dir, its parent, its `member` directory, and --wal-dir."""
 
 
 def has_etcd_data(path: str) -> bool:
@@ -22,9 +22,9 @@ def has_etcd_data(path: str) -> bool:
 
 
 def check_first_start(data_dir: str, etcd_data_dir: str) -> list[str]:
-    """Return an error if a new member in `data_dir` would take the place of an etcd.
+    """Return an error if a new member in `data_dir` would replace an etcd member.
 
-    `etcd_data_dir`: where etcd keeps its data with the same settings.
+    `etcd_data_dir` is where etcd would keep its data with the same settings.
     """
     return [
         f"{path} has etcd's data, which quorumlog cannot read: this member would start without its keys and "
@@ -35,8 +35,8 @@ def check_first_start(data_dir: str, etcd_data_dir: str) -> list[str]:
 
 
 def check_left_behind(path: str) -> list[str]:
-    """Return a warning if etcd has data at `path`, although a member may start: it was given another
-    directory, or it exists there already."""
+    """Return a warning if etcd has data at `path` but the member may start anyway, because it was given
+    another directory or already exists there."""
     if not has_etcd_data(path):
         return []
     return [f"{path} has etcd's data, which this member does not serve. To move it, {HOW_TO_MIGRATE}"]

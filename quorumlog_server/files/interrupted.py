@@ -1,4 +1,4 @@
-"""Recognizes a data directory in which force-new-cluster was interrupted. new_cluster.py has the steps."""
+"""Recognizes a data directory in which force-new-cluster was interrupted. See new_cluster.py."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ IDENTITY: Final = "identity.json"
 
 def unfinished(data_dir: str) -> str | None:
     """Return the directory of the old data if force-new-cluster was interrupted; None if it was not."""
-    begun = glob(os.path.join(escape(data_dir), f"{KEPT_PREFIX}*", NEW))
-    kept = map(os.path.dirname, begun)
+    staged = glob(os.path.join(escape(data_dir), f"{KEPT_PREFIX}*", NEW))
+    kept = map(os.path.dirname, staged)
     return next((path for path in kept if os.path.exists(os.path.join(path, IDENTITY))), None)
 
 
 def interruption(data_dir: str) -> str | None:
     """Explain that force-new-cluster was interrupted, and what to do; None if it was not. Without this
-    the directory looks damaged, or unused."""
+    the directory looks damaged or unused."""
     if unfinished(data_dir) is None:
         return None
     return (

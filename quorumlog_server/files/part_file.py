@@ -1,7 +1,7 @@
 """A file that is written atomically: it is written as NAME.part, synced, and then renamed.
 
-After a crash before the rename NAME is as it was, and the next attempt overwrites NAME.part. After the
-rename NAME is complete; the name is durable once the directory is synced.
+A crash before the rename leaves NAME unchanged, and the next attempt overwrites NAME.part. After the rename,
+NAME is complete; the name is durable once the directory is synced.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class PartFile:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise PartFileBusy(f"another process is writing {self.part_path}") from None
-            # The previous holder may have renamed it meanwhile: then this is a finished file.
+            # The previous holder may have renamed it meanwhile, in which case this is a finished file.
             if not _is_same(self.part_path, descriptor):
                 raise PartFileBusy(f"another process has just written {self.part_path}")
             os.fchmod(descriptor, 0o600)  # even if it existed: it holds keys and values
@@ -68,7 +68,7 @@ class PartFile:
                 os.unlink(self.part_path)
 
     def scratch_directory(self) -> str:
-        """Return an empty directory next to the file, which is removed at the end."""
+        """Return an empty directory next to the file. It is removed on exit."""
         parent = os.path.dirname(os.path.abspath(self.path))
         return self._scratch.enter_context(scratch_directory(parent, _SCRATCH_PREFIX))
 

@@ -1,4 +1,4 @@
-"""restored.json: the backup with which a cluster began. It is part of the cluster's id (restore.py)."""
+"""restored.json: the backup from which a cluster was restored. It is part of the cluster id (restore.py)."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ RESTORED_NAME: Final = "restored.json"
 
 
 class DamagedNote(StorageError):
-    """The file can be read, but not understood."""
+    """The file is readable but malformed."""
 
 
 def read_base(data_dir: str) -> bytes:
-    """Return the base from which this member's cluster was restored, packed; empty if it was not restored.
+    """Return the packed base from which this member's cluster was restored; empty if it was not restored.
 
     Raises StorageError if the file is unreadable.
     """
@@ -35,14 +35,14 @@ def read_base(data_dir: str) -> bytes:
 
 
 def read_recovery(data_dir: str) -> Recovery | None:
-    """Return what this member is to publish about the recovery that created it. Raises StorageError."""
+    """Return the record to publish about the recovery that created this member. Raises StorageError."""
     return _read(data_dir, lambda note: Recovery(**note["recovery"]) if "recovery" in note else None)
 
 
 def read_source(data_dir: str) -> tuple[int, int]:
     """Return the cluster id and the revision of the backup that this member's cluster was restored from, or
-    zeros. The id of a snapshot of etcd is 0. A member that has joined later knows neither, and returns 0 and
-    the largest revision. Raises StorageError."""
+    zeros. An etcd snapshot has the id 0. A member that joined later has neither value, and returns 0 and the
+    maximum revision. Raises StorageError."""
 
     def parse(note: Any) -> tuple[int, int]:
         if "from_cluster" not in note:
@@ -70,7 +70,7 @@ def _read(data_dir: str, parse: Callable[[Any], T]) -> T | None:
 def write_base(data_dir: str, packed: bytes) -> None:
     """Store the base from which a cluster was restored in an existing data directory.
 
-    Raises StorageError, and ValueError if `packed` is not a value of `read_base`.
+    Raises StorageError, and ValueError if `packed` did not come from `read_base`.
     """
     base = Base.unpacked(packed)
     try:
@@ -82,12 +82,12 @@ def write_base(data_dir: str, packed: bytes) -> None:
 
 
 def forget_base(data_dir: str) -> None:
-    """Remove what an earlier attempt to join has left in a directory without an identity. Raises OSError."""
+    """Remove the note left by an earlier join attempt in a directory without an identity. Raises OSError."""
     Path(data_dir, RESTORED_NAME).unlink(missing_ok=True)
 
 
 def write_note(directory: str, base: Base, more: dict[str, object]) -> None:
-    """Write restored.json, with the further fields in `more`. Raises OSError."""
+    """Write restored.json, with the extra fields in `more`. Raises OSError."""
     content = {"snapshot_sha256": base.digest.hex(), "bump_revision": base.bump_revision, **more}
     with PartFile(os.path.join(directory, RESTORED_NAME)) as part:
         part.file.write(json.dumps(content, indent=1).encode() + b"\n")

@@ -1,7 +1,7 @@
-"""Scratch directories that do not pile up: making one removes those that killed processes have left.
+"""Scratch directories that do not pile up. Creating one removes any left by killed processes.
 
 PREFIXxxxxxxxx/scratch.lock    locked for as long as its process lives
-PREFIXxxxxxxxx/work/           what the process uses
+PREFIXxxxxxxxx/work/           the directory that the process uses
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def scratch_directory(parent: str, prefix: str) -> Iterator[str]:
     try:
         with open(os.path.join(directory, "new"), "xb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            os.rename(lock.name, os.path.join(directory, _LOCK))  # so nobody finds it unlocked
+            os.rename(lock.name, os.path.join(directory, _LOCK))  # so it is never seen unlocked
             os.mkdir(work := os.path.join(directory, "work"), 0o700)
             yield work
     finally:
@@ -37,9 +37,9 @@ def scratch_directory(parent: str, prefix: str) -> Iterator[str]:
 
 
 def _remove(directory: str) -> None:
-    """Remove the lock last, so that the next process continues after a crash."""
+    """Remove a scratch directory, the lock last, so that the next process can finish after a crash."""
     removed = os.path.join(directory, "removed")
-    with suppress(OSError):  # a thread that is still running can add no file after this
+    with suppress(OSError):  # a running thread cannot add files after this
         os.rename(os.path.join(directory, "work"), removed)
     shutil.rmtree(removed, ignore_errors=True)
     shutil.rmtree(directory, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""The file that keeps a member stopped after it has learned that it founded its cluster a second time.
+"""The marker file that keeps a member stopped once it detects that it formed its cluster a second time.
 
 Without it, a supervisor would restart the member, and it would acknowledge more writes each time before a
 member of the first cluster reached it.

@@ -1,12 +1,12 @@
 """Quarantines a member's files: moves them into a subdirectory of its data directory.
 
-    DIR/setting-aside/       once this exists, the move is decided. The files move here one by one
-    DIR/set-aside-N/         its name when all have moved: a data directory like any other, never deleted
+    DIR/setting-aside/       once this exists, the move is committed. The files move here one by one
+    DIR/set-aside-N/         its name once all have moved: an ordinary data directory, never deleted
     DIR/set-aside-for-ID/    its name instead if it is only outdated. It is deleted once member ID, which
-                             takes its place, has caught up
+                             replaces it, has caught up
 
-DIR itself stays, since it is often a mount point. So do files that are not the member's, such as its keys.
-After a crash, the next start finishes the move, and goes on as an empty member.
+DIR itself stays, since it is often a mount point, as do files that the member does not own, such as keys.
+After a crash, the next start finishes the move and continues as an empty member.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ PREFIX: Final = "set-aside-"
 UNFINISHED: Final = "setting-aside"
 METRIC: Final = "quorumlog_set_aside_directories"
 WAITS_TO_REJOIN: Final = "the member there cannot use its data directory, and waits to rejoin"
-"""What its peers are told before the move. They report it in their status."""
+"""The message sent to peers before the move. They report it in their status."""
 
 _OUTDATED: Final = f"{PREFIX}for-"
 _NAMES: Final = (*bootstrap.MEMBER_FILES[:-1], RESTORED_NAME, bootstrap.MEMBER_FILES[-1])
 
 
 def directories(data_dir: str) -> list[str]:
-    """Return the paths of all that was set aside in `data_dir`, even in part."""
+    """Return the paths of all quarantine directories in `data_dir`, including unfinished ones."""
     return sorted(path for name in (f"{PREFIX}*", UNFINISHED) for path in glob(f"{escape(data_dir)}/{name}"))
 
 
@@ -46,22 +46,21 @@ def is_unfinished(data_dir: str) -> bool:
 
 
 def can_move(data_dir: str) -> bool:
-    """Return whether all of the member's files are in `data_dir` itself, and none on a disk of its own."""
+    """Return whether all of the member's files are in `data_dir` itself, rather than on separate disks."""
     paths = [os.path.join(data_dir, name) for name in _NAMES]
     return not any(os.path.islink(path) or os.path.ismount(path) for path in paths)
 
 
 def check_writable(data_dir: str) -> None:
-    """Raise OSError unless the disk takes a durable write. Leaves nothing behind."""
+    """Raise OSError unless the disk accepts a durable write. Leaves nothing behind."""
     with tempfile.TemporaryFile(dir=data_dir, buffering=0) as file:
         file.write(b"\0")
         sync_file(file.fileno())
 
 
 def move(data_dir: str, successor: int | None = None) -> str:
-    """Set the member's files aside, or finish doing so, and return where they are. The caller must hold the
-    lock of `data_dir`. `successor`: the id of the new member, if the files are only outdated. Raises
-    OSError."""
+    """Quarantine the member's files, or finish doing so, and return their location. The caller must hold the
+    lock of `data_dir`. `successor` is the new member's id, if the files are only outdated. Raises OSError."""
     work = os.path.join(data_dir, UNFINISHED)
     os.makedirs(work, 0o700, exist_ok=True)
     sync_path(data_dir)

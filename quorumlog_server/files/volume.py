@@ -12,7 +12,7 @@ POLL_INTERVAL_S: Final = 0.5
 
 
 class Volume:
-    """The identity (device and inode) of the directory at `path`, as of the construction of this object."""
+    """The identity (device and inode) of the directory at `path`, captured at construction."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -24,8 +24,8 @@ class Volume:
         return _inode(self._path) != self._inode
 
     async def wait_hidden(self) -> StorageError:
-        """Return the reason to stop once another data directory is at the path. A running member creates and
-        removes files by their paths, and so would damage that one."""
+        """Wait until another data directory appears at the path, and return the error to stop with. A running
+        member creates and removes files by path, so it would damage the new directory."""
         is_hidden = False
         while not is_hidden:
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -39,13 +39,13 @@ class Volume:
     def _is_hidden(self) -> bool:
         if self.has_changed():
             return DataDirectory.is_used(self._path)
-        # The state may have a volume of its own. So may the log, but no member starts without that.
+        # The state may have its own volume. So may the log, but a member cannot start without its log.
         return _inode(os.path.join(self._path, "state")) not in (None, self._state_inode)
 
 
 def _inode(path: str) -> tuple[int, int] | None:
     try:
-        found = os.stat(path)
+        stats = os.stat(path)
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return stats.st_dev, stats.st_ino

@@ -1,1 +1,1 @@
-"""A member of the cluster: what `quorumlog serve` runs, from its settings to its clean shutdown."""
+"""The cluster member that `quorumlog serve` runs, from its settings to its clean shutdown."""

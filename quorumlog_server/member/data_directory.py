@@ -1,9 +1,9 @@
-"""Opens the data directory of a member, or makes it at the first start.
+"""Opens a member's data directory, or creates it on the first start.
 
-A directory that was used before says who the members are, as in etcd, whatever --initial-cluster says: since
-the first start members may have joined, left and moved. Only a blank one, whose member has never voted or
-stored an entry, is discarded if the peers contradict it: a refused start must not block the next one.
-rejoin.py deals with a directory that turns out to be unusable.
+As in etcd, a previously used directory determines the membership regardless of --initial-cluster, since
+members may have joined, left or moved. Only a blank directory, whose member has never voted or stored an
+entry, is discarded if the peers contradict it: a rejected start must not block the next one.
+rejoin.py handles a directory that turns out to be unusable.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ logger = logging.getLogger("quorumlog.serve")
 async def open_directory(
     config: ServeConfig, ended: asyncio.Event, on_wait: Callable[[str], None] = lambda reason: None
 ) -> DataDirectory | None:
-    """Return the open data directory; None if `ended` is set before there is one. `on_wait` is told why an
-    empty member waits.
+    """Return the open data directory, or None if `ended` is set first. `on_wait` is called with the reason
+    that an empty member is waiting.
 
-    Raises what `create_directory` raises, SecondCluster, and WrongIdentity if the directory belongs to
+    Raises the errors of `create_directory`, SecondCluster, and WrongIdentity if the directory belongs to
     another member.
     """
     waiting = Waiting(ended, on_wait)
@@ -58,12 +58,12 @@ async def _open_or_create(config: ServeConfig, waiting: Waiting) -> DataDirector
 
 
 def has_founded(directory: DataDirectory) -> bool:
-    """Return whether this member founded its cluster from an empty directory, and not from a backup."""
+    """Return whether this member formed its cluster from an empty directory rather than a backup."""
     return not directory.is_joined and not read_base(directory.path)
 
 
 async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) -> bool:
-    """Return whether the directory was blank, and has lost its identity. Raises SecondCluster."""
+    """Discard a blank directory's obsolete identity, and return True if so. Raises SecondCluster."""
     if not (directory.is_joined or has_founded(directory)):
         return False
     if not bootstrap.is_blank(directory) or not await is_obsolete(config, directory):
@@ -80,13 +80,13 @@ async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) ->
 
 
 def _used_directory(config: ServeConfig) -> DataDirectory | None:
-    """Return the directory if this member used it before, as far as the settings tell."""
+    """Return the directory if this member used it before, judging by the settings."""
     if problem := interruption(config.data_dir):
         raise StorageError(problem)
     try:
         directory = DataDirectory.open(config.data_dir)
     except WrongIdentity:
-        return None  # nobody has used it: this is the first start
+        return None  # unused, so this is the first start
     _warn_if_root(config.data_dir)
     if not config.is_cluster_given or directory.is_joined:
         return directory
@@ -104,7 +104,7 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
 
 
 def _warn_if_root(data_dir: str) -> None:
-    """Warn if root runs a member that belongs to another user, for whom it will not start any more."""
+    """Warn if root runs a member that belongs to another user, who would then be unable to start it."""
     owner = os.stat(os.path.join(data_dir, IDENTITY)).st_uid
     if owner and os.geteuid() == 0:
         logger.warning(
@@ -118,18 +118,18 @@ def _warn_if_root(data_dir: str) -> None:
 
 
 def _is_own(config: ServeConfig, directory: DataDirectory) -> bool:
-    """Return whether the configured member began here: under its present peer URLs or, if it has moved, under
-    its name and token."""
+    """Return whether the directory was created for the configured member: under its current peer URLs or, if
+    it has moved, under its name and token."""
     node_id = directory.identity.node_id
-    own = directory.members[node_id]
-    ids = [member_id(own.peer_urls, token) for token in (config.cluster_token, NO_TOKEN)]
-    return node_id == config.node_id or (own.name == config.name and node_id in ids)
+    stored = directory.members[node_id]
+    ids = [member_id(stored.peer_urls, token) for token in (config.cluster_token, NO_TOKEN)]
+    return node_id == config.node_id or (stored.name == config.name and node_id in ids)
 
 
 def _warn_of_other_cluster(config: ServeConfig, directory: DataDirectory) -> None:
     """Warn if the directory may belong to another cluster.
 
-    Two clusters may have members with the same name, and the same token if nobody chose one.
+    Two clusters may have members with the same name, and the same token if none was chosen.
     """
     initial = {url for member in directory.members.values() for url in member.peer_urls}
     if initial.isdisjoint(url for member in config.members.values() for url in member.peer_urls):
@@ -143,7 +143,7 @@ def _warn_of_other_cluster(config: ServeConfig, directory: DataDirectory) -> Non
 
 def warn_of_outdated_initial_cluster(config: ServeConfig, directory: DataDirectory) -> None:
     """Warn if --initial-cluster was corrected after the first start. Call this while the cluster has not
-    begun: with an outdated list it never will."""
+    formed, because with an outdated list it never will."""
     initial, configured = (
         urls_of_members(member.peer_urls for member in members.values())
         for members in (directory.members, config.members)

@@ -1,15 +1,15 @@
-"""Gives an empty member its identity, after asking its peers (raft/runtime/membership/join_rules.py).
+"""Assigns an empty member its identity by querying its peers (raft/runtime/membership/join_rules.py).
 
-A member that joins a running cluster writes what it is told:
+A member that joins a running cluster stores what its peers send:
 
     restored.json    only if the cluster was restored from a backup. The log does not hold all of its state,
-                     so this member must wait for a snapshot. Written first: without it, it would not wait
+                     so this member must wait for a snapshot. Written first, or the member would not wait
     identity.json    the cluster's id, this member's id, and the configuration at index 0, which is in no log
 
-If it crashes before identity.json is written, it asks again. After that it is that member.
+If the member crashes before writing identity.json, it queries again. After that, its identity is fixed.
 
-It may be empty only because its volume is not mounted yet. So it looks at the directory after each round of
-questions, before it acts on the answers.
+A member may be empty only because its volume is not mounted yet. It therefore rechecks the directory after
+each round of queries, before acting on the responses.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raft.internal import address_of
 logger = logging.getLogger("quorumlog.serve")
 
 UNLISTED_S: Final = 5.0
-"""How long a member that was added keeps asking after a refusal: the answering member may lag."""
+"""How long an added member keeps retrying after a rejection, since the responding member may lag."""
 
 _NO_MAJORITY: Final = (
     ". An existing cluster admits nobody without a majority. If it has lost its majority for good, "
@@ -64,7 +64,7 @@ class Waiting:
     """The pauses between a member's attempts to join, until `ended` is set."""
 
     def __init__(self, ended: asyncio.Event, on_wait: Callable[[str], None]) -> None:
-        """Pass each reason for waiting to `on_wait`, which shows it to probes."""
+        """Pass each reason for waiting to `on_wait`, which exposes it to probes."""
         self.ended = ended
         self._on_wait = on_wait
         self._logged = ""
@@ -83,8 +83,8 @@ class Waiting:
 
 
 class StoreJoinPolicy:
-    """Decides who may join (`raft.bootstrap.JoinPolicy`). A member gets all data, so joining must be no
-    easier than reading it as a client."""
+    """Decides which members may join (`raft.bootstrap.JoinPolicy`). A member receives all data, so joining
+    must be no easier than reading the data as a client."""
 
     def __init__(self, config: ServeConfig, store: Store) -> None:
         self._config = config
@@ -115,8 +115,8 @@ async def is_obsolete(config: ServeConfig, blank: DataDirectory) -> bool:
 
 
 async def create_directory(config: ServeConfig, waiting: Waiting) -> DataDirectory | None:
-    """Found or join a cluster, and return the new data directory; None if the wait is ended first, or another
-    directory appears in its place.
+    """Form or join a cluster, and return the new data directory. Return None if the wait is ended first or
+    another directory appears in its place.
 
     Raises ConfigError, IdentityRefused, ListenError and StorageError.
     """
@@ -124,16 +124,16 @@ async def create_directory(config: ServeConfig, waiting: Waiting) -> DataDirecto
         raise ConfigError(
             ["--initial-cluster-state existing: --initial-cluster must name the other members too"]
         )
-    own, transport = empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
-    discovery = bootstrap.Discovery(own, transport)
+    member, transport = empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
+    discovery = bootstrap.Discovery(member, transport)
     volume = Volume(config.data_dir)
     async with AsyncExitStack() as stack:
         if config.auto_join:
             listening = transport.listening(
                 [address_of(url) for url in config.listen_peer_urls],
                 [address_of(url) for url in config.advertise_peer_urls],
-                cluster_id=own.cluster_id,
-                node_id=own.node_id if own.may_found else NO_NODE,
+                cluster_id=member.cluster_id,
+                node_id=member.node_id if member.may_found else NO_NODE,
                 on_dialled=discovery.learn,
             )
             await stack.enter_async_context(listening)
@@ -154,7 +154,7 @@ async def create_directory(config: ServeConfig, waiting: Waiting) -> DataDirecto
 
 
 def open_as_founder(config: ServeConfig) -> DataDirectory:
-    """Open the directory under the ids that follow from the settings. Raises StorageError."""
+    """Open the directory under the ids derived from the settings. Raises StorageError."""
     return DataDirectory.open(
         config.data_dir,
         cluster_id=cluster_id(config.members, read_base(config.data_dir)),
@@ -164,7 +164,7 @@ def open_as_founder(config: ServeConfig) -> DataDirectory:
 
 
 def _forget_earlier_join(data_dir: str) -> None:
-    """Remove a restored.json that has no state beside it. That of an interrupted restore has one."""
+    """Remove a restored.json that has no state beside it. An interrupted restore does leave a state."""
     with suppress(FileNotFoundError):
         if any(Path(data_dir, "state").iterdir()):
             return
@@ -172,12 +172,12 @@ def _forget_earlier_join(data_dir: str) -> None:
 
 
 def _has_appeared(config: ServeConfig, volume: Volume) -> bool:
-    """Return whether the data directory is no longer the empty one that this member has found."""
+    """Return whether the data directory is no longer the empty one that this member started with."""
     return volume.has_changed() or DataDirectory.is_used(config.data_dir)
 
 
 def empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
-    """Describe this member. One that has set data aside has a cluster already, and founds none."""
+    """Describe this member. A member with quarantined data already has a cluster, and never forms one."""
     is_new = not config.is_joining and not set_aside.directories(config.data_dir)
     return bootstrap.EmptyMember(
         name=config.name,
@@ -195,9 +195,9 @@ def empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
 async def _discover(
     config: ServeConfig, discovery: bootstrap.Discovery, volume: Volume, waiting: Waiting
 ) -> bootstrap.Place | bootstrap.Decision | None:
-    """Ask until this member has a place, or may found the cluster."""
+    """Query the peers until this member is admitted or may form the cluster."""
     now_s = asyncio.get_running_loop().time
-    gives_up_s = math.inf
+    deadline_s = math.inf
     while not waiting.ended.is_set():
         outcome = await discovery.step()
         if _has_appeared(config, volume):
@@ -205,8 +205,8 @@ async def _discover(
         if isinstance(outcome, bootstrap.Place) or outcome.step is bootstrap.Step.FOUND:
             return outcome
         if error := _refusal(config, outcome):
-            gives_up_s = min(gives_up_s, now_s() + UNLISTED_S)
-            if not config.is_joining or now_s() > gives_up_s:
+            deadline_s = min(deadline_s, now_s() + UNLISTED_S)
+            if not config.is_joining or now_s() > deadline_s:
                 raise error
         advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
         await waiting.pause(
@@ -216,7 +216,7 @@ async def _discover(
 
 
 def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError | IdentityRefused | None:
-    """Return the error that ends the start, or None if this member keeps waiting."""
+    """Return the error that aborts startup, or None to keep waiting."""
     name, urls = shlex.quote(config.name), config.advertise_peer_urls
     flag = f"--peer-urls {','.join(map(shown_with_tls, urls) if config.peer_tls else urls)}"
     add = f"add it first (quorumlog member add {name} {flag}), or give all members --auto-join"
@@ -239,7 +239,7 @@ def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError |
 
 
 def take_place(config: ServeConfig, place: bootstrap.Place, incarnation: int) -> DataDirectory:
-    """Store the identity that the cluster has given this member, and return the open directory."""
+    """Store the identity assigned by the cluster, and return the open directory."""
     cluster, node_id = place
     if cluster.application:
         try:

@@ -1,6 +1,6 @@
-"""A member of a cluster, which runs until it is stopped. parts.py has the order of its start.
+"""A cluster member, which runs until it is stopped. parts.py documents the startup order.
 
-A member that *stops serving* shuts down as usual. It starts again in the same process, once it has room
+A member that *stops serving* shuts down as usual. It restarts in the same process once it has disk space
 (out_of_space.py) or a new data directory (rejoin.py).
 """
 
@@ -51,8 +51,8 @@ class Member:
         self._run: Run | None = None
 
     async def run(self) -> None:
-        """Serve until `stop`. Raises the error if a fatal one ends it. For a full disk this member steps
-        aside instead, and with --auto-join also for an unusable data directory."""
+        """Serve until `stop`, or raise a fatal error. On a full disk, and with --auto-join on an unusable
+        data directory, the member stops serving instead."""
         while not self._stopped.is_set():
             self._run = Run(self._config, self._host, self._reserve, self._unready)
             try:
@@ -67,8 +67,8 @@ class Member:
             self._run.ended.set()
 
     async def _recover(self, error: Exception) -> None:
-        """Return when this member can start again, or the process should end. Raises `error` if that is for
-        an operator to resolve."""
+        """Wait until this member can restart or the process should exit. Raises `error` if an operator must
+        resolve it."""
         config = self._config
         if isinstance(error, SteppedAside):
             cause = error.cause
@@ -81,23 +81,22 @@ class Member:
             raise error
         self._host.on_stepped_aside()
         if cause is Cause.UNUSABLE_DIRECTORY:
-            with self._answering_only_probes(cause):
+            with self._serving_only_probes(cause):
                 await rejoin(config, error, Waiting(self._stopped, self._unready.explain))
         else:
-            await self._sit_out_shortage(cause)
+            await self._wait_out_shortage(cause)
 
     @contextmanager
-    def _answering_only_probes(self, cause: Cause) -> Iterator[None]:
-        """During the block, tell probes on the client and metrics ports why this member does not serve."""
+    def _serving_only_probes(self, cause: Cause) -> Iterator[None]:
+        """During the block, report to probes on the client and metrics ports why this member is down."""
         config = self._config
         tls = None if config.client_tls is None else server_credentials(*config.client_tls)
         urls = (*config.listen_client_urls, *config.listen_metrics_urls)
         with self._unready.lasting(cause), listening(StoreHttpServer(self._unready.answer), urls, tls):
             yield
 
-    async def _sit_out_shortage(self, cause: Cause) -> None:
-        """Wait for space while the others have a leader. Without one, serve reads if a start is
-        impossible."""
+    async def _wait_out_shortage(self, cause: Cause) -> None:
+        """Wait for space while the others have a leader. Otherwise, serve reads if a restart cannot fit."""
         await self._wait_for_space(cause)
         while self._lacks_space_to_start():
             await self._serve_reads()
@@ -105,7 +104,7 @@ class Member:
                 await self._wait_for_space(cause)
 
     async def _wait_for_space(self, cause: Cause) -> None:
-        """Say why this member has stopped serving, and wait until it should return (out_of_space.py)."""
+        """Log why this member stopped serving, and wait until it should restart (out_of_space.py)."""
         logger.warning(
             "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",
@@ -113,7 +112,7 @@ class Member:
             self._config.data_dir,
         )
         notify(f"STATUS=stepped aside: {cause.text}")
-        with self._answering_only_probes(cause):
+        with self._serving_only_probes(cause):
             if await wait_for_space(self._config, self._reserve, cause, self._stopped) is Step.REPLACE_STATE:
                 self._unready.is_state_discarded = True
                 self._unready.states_discarded += 1
@@ -123,8 +122,8 @@ class Member:
         return not self._stopped.is_set() and not self._reserve.has_space_for_start()
 
     async def _serve_reads(self) -> None:
-        """Serve what is in the data directory until there is space for a start, the others have a leader, or
-        the process should end."""
+        """Serve reads from the data directory until there is space to restart, the others have a leader, or
+        the process should exit."""
         config = self._config
         async with AsyncExitStack() as stack:
             listen_for_probes(config, stack)
@@ -142,7 +141,7 @@ class Member:
             replica = context.replica
             voters = OtherVoters(config, replica.cluster_id, replica.node_id, replica.members)
             while True:
-                # Not at once: what the member itself has just freed may be gone soon.
+                # Wait first, since the space that the member just freed may not last.
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._stopped.wait(), SPACE_POLL_INTERVAL_S)
                 if not self._lacks_space_to_start() or await voters.ask():

@@ -1,4 +1,4 @@
-"""Opens a member's state, and starts the Raft node that changes it."""
+"""Opens a member's state, and starts the Raft node that drives it."""
 
 from __future__ import annotations
 
@@ -34,26 +34,25 @@ from raft import (
 logger = logging.getLogger("quorumlog.serve")
 
 HEARTBEAT_TICKS: Final = 2
-"""Ticks per heartbeat. So a tick, the time unit of the Raft core, is half a heartbeat interval."""
+"""Ticks per heartbeat. A tick, the Raft core's time unit, is thus half a heartbeat interval."""
 
 COMMAND_SLACK_BYTES: Final = 64 * 1024
-"""The log accepts this much more than the API, so that the API refuses large requests, with etcd's
-message."""
+"""The log accepts this much more than the API, so that large requests get etcd's error from the API."""
 
 TIGHT_LOG_SHARE: Final = 8
 """While the disk is nearly full, the log keeps only this fraction of --log-bytes-max: one eighth."""
 
 FLUSH_PERCENTS: Final = (100, 90, 80)
-"""Members flush their states at these percentages of --state-flush-bytes. All apply the same writes, so with
-the same limit all disks would be busy at the same time."""
+"""Members flush their states at these percentages of --state-flush-bytes. All apply the same writes, so a
+common limit would keep all disks busy at the same time."""
 
 STOP_DRAIN_S: Final = 3.0
-"""How long a stop waits for writes in the log. With a majority they take milliseconds, unless the disk is
+"""How long shutdown waits for writes in the log. With a majority they take milliseconds, unless the disk is
 busy. If the member gives up, their clients never learn whether the writes were applied."""
 
 
 async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
-    """Open the state, and start the node that changes it."""
+    """Open the state, and start the node that drives it."""
     config, reserve, loop = run.config, run.reserve, asyncio.get_running_loop()
     base = read_base(config.data_dir)
     store = await _open_store(run, directory, base)
@@ -63,7 +62,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
 
     def has_space_for_snapshot() -> bool:  # on the thread that receives it
         has_space = reserve.has_spare_space()
-        if not has_space and not store.has_retained_states():  # else StateRepair makes room
+        if not has_space and not store.has_retained_states():  # otherwise StateRepair frees space
             loop.call_soon_threadsafe(run.step_aside, Cause.NO_ROOM_FOR_SNAPSHOT)
         return has_space
 
@@ -81,7 +80,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
     run.stack.push_async_callback(_stop_node, run, node)
     run.spawn(node.wait_stopped(), "node")
     run.spawn(StateRepair(store, node).run(), "repair")
-    if not reserve.has_spare_space():  # before anybody measures again
+    if not reserve.has_spare_space():  # don't wait for the next measurement
         store.report_space(is_short=True)
         node.keep_log(config.log_bytes_max // TIGHT_LOG_SHARE)
     store.start(scrub_pause_s=config.corrupt_check_s)
@@ -89,7 +88,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
 
 
 async def catch_up(run: Run, node: Node, store: Store) -> None:
-    """Return when the log has been replayed, and the state is whole."""
+    """Wait until the log is replayed and the state is complete."""
     replayed = asyncio.ensure_future(node.wait_replayed())
     ended = asyncio.ensure_future(run.ended.wait())
     try:
@@ -135,18 +134,17 @@ async def _stop_node(run: Run, node: Node) -> None:
     try:
         await node.wait_stopped()
     except MemberRemoved:
-        pass  # it was stopped anyway; the next start is told so
+        pass  # it was stopping anyway; the next start reports the removal
     except SecondCluster as error:
         run.fatal = error
         second_cluster.record(run.config.data_dir, error)
     except Exception as error:
-        # The disk failed while the log or the state was being closed, so this was no clean stop.
+        # The disk failed while the log or the state was being closed, so this was not a clean stop.
         run.fatal = run.fatal or error
 
 
 def _own_flush_bytes(bytes_max: int, directory: DataDirectory) -> int:
-    """Return after how many bytes this member flushes its state. One that joined later may get the same
-    number as another."""
+    """Return this member's flush threshold. A member that joined later may share another's threshold."""
     rank = sum(node_id < directory.identity.node_id for node_id in directory.members)
     return bytes_max * FLUSH_PERCENTS[rank % len(FLUSH_PERCENTS)] // 100
 

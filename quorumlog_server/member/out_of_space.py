@@ -1,22 +1,22 @@
-"""A member that lacks space stops serving, and starts again by itself (ADR 0043).
+"""A member that runs out of space stops serving, and restarts automatically (ADR 0043).
 
-It stops as on a signal, so it hands over leadership, and is down to the others and to an ack policy. The
-process stays, and answers only probes: those of monitors, and those that tell it from a copy. It writes
-nothing, and asks the other voters once a second whether to return:
+It shuts down as on a signal, so it hands over leadership and counts as down for its peers and the ack policy.
+The process keeps running, and responds only to probes: from monitors, and from peers checking for a copy of
+it. It writes nothing, and polls the other voters once a second to decide whether to return:
 
     the others                    this disk                               the member
     ----------------------------  --------------------------------------  -------------------------------
     have had no leader for long   any                                     returns, since they may need it
-    have a leader                 has room again                          returns
-    have a leader                 has room for their state, but only in   discards its state, and returns
+    have a leader                 has space again                         returns
+    have a leader                 has space for their state, but only in  discards its state, and returns
                                   place of its own                        for a snapshot
     have a leader                 has less                                waits
 
-The third case brings a member back after deletes and compactions that it has missed. Its log and its vote
-stay, and it discards its state only if a majority of the voters has applied all of that log.
+The third case brings back a member that missed deletes and compactions. It keeps its log and its vote, and
+discards its state only if a majority of the voters has applied all of that log.
 
-None of this is stored. After a crash the member starts as usual, with its state or an empty one, and steps
-aside again if it must.
+None of this is persisted. After a crash the member starts as usual, with its state or an empty one, and stops
+serving again if necessary.
 """
 
 from __future__ import annotations
@@ -60,21 +60,21 @@ from raft.internal import address_of, logged_members
 logger = logging.getLogger("quorumlog.serve")
 
 POLL_INTERVAL_S: Final = 1.0
-"""The interval between two rounds of asking the other voters, and the timeout of each call."""
+"""The interval between polls of the other voters, and the timeout of each call."""
 
 LEADERLESS_ELECTIONS: Final = 3
 """The member returns once the others have had no leader for this many election timeouts."""
 
 GROWTH: Final = 1.1
-"""A snapshot must fit with this factor, since the state grows while it is sent."""
+"""The safety factor for a snapshot's size, since the state grows while it is sent."""
 
 REPORT_INTERVAL_S: Final = 2.0
-"""How often a running member measures its state for those that are away."""
+"""How often a running member measures its state for absent members."""
 
 SPACE_POLL_INTERVAL_S: Final = 1.0
-"""The interval between two checks of the free space."""
+"""The interval between free space checks."""
 
-_MEMORY: Final = "/dev/shm"  # noqa: S108  # the directory made there is private
+_MEMORY: Final = "/dev/shm"  # noqa: S108  # the directory created there is private
 
 
 class SteppedAside(Exception):
@@ -86,12 +86,12 @@ class SteppedAside(Exception):
 
 
 class Step(Enum):
-    """What a member that has stopped serving does next."""
+    """The next action of a member that has stopped serving."""
 
     WAIT = auto()
     RETURN = auto()
     REPLACE_STATE = auto()
-    """It discards its state, and returns."""
+    """Discard the state, and return."""
 
 
 class LocalState(NamedTuple):
@@ -102,11 +102,11 @@ class LocalState(NamedTuple):
     """The index of the last entry in its log."""
     state_bytes: int
     spare_bytes: int
-    """What its disk can take while writes still go on; negative if it is too full already."""
+    """The bytes that its disk can take before writes are rejected; negative if it is already too full."""
 
 
 def next_step(cause: Cause, own: LocalState, answers: Sequence[ClusterDescription]) -> Step:
-    """Decide by the `answers` of other voters that have a leader. There is at least one."""
+    """Choose a step from the non-empty `answers` of other voters that have a leader."""
     if any(own.node_id in each.removed for each in answers):
         return Step.RETURN  # its start then reports the removal
     if cause is Cause.FULL_DISK and own.spare_bytes >= 0:
@@ -114,7 +114,7 @@ def next_step(cause: Cause, own: LocalState, answers: Sequence[ClusterDescriptio
     complete = [each for each in answers if each.state_bytes and each.applied_index >= own.last_index]
     if not complete:
         return Step.WAIT
-    needed_bytes = GROWTH * min(each.state_bytes for each in complete)  # the rest have more garbage
+    needed_bytes = GROWTH * min(each.state_bytes for each in complete)  # the others have more garbage
     if own.spare_bytes >= needed_bytes:
         return Step.RETURN
     voters = max(sum(not member.is_learner for member in each.members) for each in answers)
@@ -124,7 +124,7 @@ def next_step(cause: Cause, own: LocalState, answers: Sequence[ClusterDescriptio
 
 
 class OtherVoters:
-    """The voters of a stopped member's cluster, besides itself."""
+    """The other voters in a stopped member's cluster."""
 
     def __init__(
         self, config: ServeConfig, cluster_id: int, own_id: int, members: Mapping[int, MemberInfo]
@@ -136,7 +136,7 @@ class OtherVoters:
         self._options = transport_options(config)
 
     async def ask(self) -> list[ClusterDescription]:
-        """Return the answers of those that have a leader."""
+        """Query the voters, and return the responses of those that have a leader."""
         answers = await asyncio.gather(*map(self._describe, self.urls))
         return [each for each in answers if each and each.cluster_id == self._cluster_id and each.leader]
 
@@ -150,7 +150,7 @@ class OtherVoters:
 async def wait_for_space(
     config: ServeConfig, reserve: DiskReserve, cause: Cause, ended: asyncio.Event
 ) -> Step:
-    """Wait until this member, which is stopped, should return, or `ended` is set. Return REPLACE_STATE if its
+    """Wait until this stopped member should return or `ended` is set. Return REPLACE_STATE if its
     state was discarded. Raises StorageError, StateError, OSError."""
     now_s = asyncio.get_running_loop().time
     async with AsyncExitStack() as stack:
@@ -165,19 +165,19 @@ async def wait_for_space(
             incarnation=identity.incarnation,
         )
         await stack.enter_async_context(holding)
-        found = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
-        voters = OtherVoters(config, identity.cluster_id, identity.node_id, logged_members(found))
-        leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * config.election_timeout_ms / 1000
+        inspection = await asyncio.to_thread(inspect_directory, directory.path, disk=directory.disk)
+        voters = OtherVoters(config, identity.cluster_id, identity.node_id, logged_members(inspection))
+        leader_seen_s, limit_s = now_s(), LEADERLESS_ELECTIONS * config.election_timeout_ms / 1000
         while True:
-            with suppress(TimeoutError):  # first, so that a start that keeps failing does not spin
+            with suppress(TimeoutError):  # wait first, so that a failing start does not spin
                 await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
             if ended.is_set() or not voters.urls:
                 break
             answers = await voters.ask()
             if answers:
-                leader_s = now_s()
-                own = await asyncio.to_thread(_measure, directory, found, reserve)
-                step = next_step(cause, own, answers)
+                leader_seen_s = now_s()
+                local = await asyncio.to_thread(_measure, directory, inspection, reserve)
+                step = next_step(cause, local, answers)
                 if step is Step.RETURN and not reserve.has_space_for_start():
                     step = Step.WAIT
                 if step is Step.REPLACE_STATE:
@@ -185,18 +185,18 @@ async def wait_for_space(
                 if step is not Step.WAIT:
                     logger.info("this member returns")
                     return step
-            elif now_s() - leader_s >= limit_s:
+            elif now_s() - leader_seen_s >= limit_s:
                 logger.warning("the other members have no leader, and may need this one")
                 break
     return Step.RETURN
 
 
-def _measure(directory: DataDirectory, found: Inspection, reserve: DiskReserve) -> LocalState:
-    with suppress(OSError):  # another program was faster
-        reserve.replenish()  # first, or it would take the room for which the member returns
+def _measure(directory: DataDirectory, inspection: Inspection, reserve: DiskReserve) -> LocalState:
+    with suppress(OSError):  # another program took the space
+        reserve.replenish()  # do this first, or it would later take the space that the member needs
     return LocalState(
         node_id=directory.identity.node_id,
-        last_index=max((segment.last_index for segment in found.segments), default=0),
+        last_index=max((segment.last_index for segment in inspection.segments), default=0),
         state_bytes=sum(map(directory_bytes, all_slots(directory.state_path))),
         spare_bytes=reserve.spare_bytes(),
     )
@@ -211,8 +211,8 @@ def _discard_state(directory: DataDirectory) -> None:
 
 
 async def report_state_size(node: Node, store: Store) -> None:
-    """While any member is away, let it find out how large the state is now. A damaged state reports no size,
-    so that nobody discards an intact one for it. Runs until cancelled."""
+    """Advertise the state's size while any member is absent. A damaged state reports no size, so that no
+    member discards an intact state in its favour. Runs until cancelled."""
     while True:
         size_bytes = 0
         is_intact = not (store.is_lost or store.damage.values or store.damage.table_corruption)
@@ -223,7 +223,7 @@ async def report_state_size(node: Node, store: Store) -> None:
 
 
 def is_disk_full(error: Exception, data_dir: str, reserve: DiskReserve) -> bool:
-    """Return whether `error` has ended a member because its disk is full, and not for another reason.
+    """Return whether `error` was caused by a full disk.
     Space may have been freed since, by the member itself or by the program that took it."""
     is_out_of_space = any(os.strerror(code) in str(error) for code in (errno.ENOSPC, errno.EDQUOT))
     return is_out_of_space and DataDirectory.is_used(data_dir) and reserve.was_short()
@@ -231,17 +231,17 @@ def is_disk_full(error: Exception, data_dir: str, reserve: DiskReserve) -> bool:
 
 @contextmanager
 def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext]:
-    """Read all that the stopped member in `data_dir` has, and yield what the API needs to serve it. Blocks.
+    """Load the stopped member in `data_dir`, and yield an API context that serves it. Blocks.
 
     Raises StorageError, StateError, OSError.
 
-    A start needs to write: the start counter, the terms and votes of an election, LevelDB's manifest, and the
-    state that it replays. The reserve pays for that, until it is used up and other programs have taken the
-    rest. Then the member leaves its directory as it is, and builds its newest state elsewhere: the log is
-    read, and the tables of LevelDB are reached by symbolic links. What LevelDB writes goes into the memory
-    (/dev/shm), or to the disk of the temporary files if that has more space.
+    Startup must write the start counter, election terms and votes, LevelDB's manifest, and the replayed
+    state. The reserve covers that, unless it is used up and other programs have taken the remaining space. In
+    that case the member leaves its directory untouched and builds its latest state elsewhere, reading the log
+    and symlinking LevelDB's tables. LevelDB writes to memory (/dev/shm), or to the temporary directory if
+    that has more space.
 
-    To the other members it is down. As soon as there is space, it starts normally.
+    The other members see it as down. As soon as there is space, it starts normally.
     """
     remove_left_over(data_dir)
     with stopped_member(data_dir, _prefix(data_dir), _scratch_parent(data_dir), is_served=True) as stopped:
@@ -252,15 +252,15 @@ def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext
 
 
 def remove_left_over(data_dir: str) -> None:
-    """Remove what a process that was killed has left in the memory."""
+    """Remove the temporary files left by a killed process."""
     for directory in _temporary_directories():
         for path in glob(os.path.join(escape(directory), f"{_prefix(data_dir)}*")):
             shutil.rmtree(path, ignore_errors=True)
 
 
 def _prefix(data_dir: str) -> str:
-    found = os.stat(data_dir)
-    return f"quorumlog-{found.st_dev:x}-{found.st_ino:x}-"
+    stats = os.stat(data_dir)
+    return f"quorumlog-{stats.st_dev:x}-{stats.st_ino:x}-"
 
 
 def _temporary_directories() -> list[str]:

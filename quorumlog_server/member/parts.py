@@ -1,21 +1,21 @@
-"""Starts the parts of a member, and its background tasks.
+"""Starts a member's components and background tasks.
 
-The start, in this order, because each step protects the next:
+Startup proceeds in this order, because each step protects the next:
 
-    data directory   its lock keeps other processes away from these files. An empty member asks its
+    data directory   its lock keeps other processes away from these files. An empty member queries its
                      peers before it creates one (join.py)
     state            LevelDB, which only one process may open
     log, network     raft.Node: replays the log, votes, replicates
-    gRPC server      answers clients, once the state has caught up with what was known to be committed
-                     before the restart. Earlier, a serializable read could go back in time, and would find
+    gRPC server      serves clients once the state has caught up with everything known to be committed
+                     before the restart. Any earlier, a serializable read could go back in time, or find
                      nothing at all in a state that is being rebuilt
-    publication      tells the other members, through the log, at which addresses clients reach this one
-    "ready"          a line in the log: this member knows a leader and has served a write. Only now does
-                     the service manager count it as started
+    publication      announces this member's client addresses to the others, through the log
+    "ready"          a log line: this member has a leader and has served a write. Only now does the
+                     service manager consider it started
 
-Shutdown goes in reverse: the gRPC server refuses new requests, the node finishes those in flight and hands
-over leadership, the gRPC server closes when all clients have their answers, and then the rest follows. The
-waits of these steps share one deadline (run.py).
+Shutdown runs in reverse: the gRPC server rejects new requests, the node finishes those in flight and hands
+over leadership, the gRPC server closes once all responses are sent, and the other components follow. These
+steps share one deadline (run.py).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ from raft.internal import address_of, check_can_listen
 logger = logging.getLogger("quorumlog.serve")
 
 JOURNAL_FORMAT_MIN: Final = 6
-"""What the previous release publishes. A coordinator with less would misread today's workflows."""
+"""The format published by the previous release. An older coordinator would misread current workflows."""
 OUTDATED_POLL_S: Final = 0.5
 
 TRANSACTIONS_COMPACTION: Final = AutoCompaction("periodic", 3600)
@@ -75,7 +75,7 @@ TRANSACTIONS_COMPACTION: Final = AutoCompaction("periodic", 3600)
 
 
 async def start_parts(run: Run) -> None:
-    """Start everything. Raises EndedEarly if the run ends before that is done."""
+    """Start everything. Raises EndedEarly if the run ends first."""
     config = run.config
     directory = await _take_directory(run)
     probes = listen_for_probes(config, run.stack)
@@ -107,7 +107,7 @@ async def start_parts(run: Run) -> None:
 
 
 async def _take_directory(run: Run) -> DataDirectory:
-    """Take the data directory, once it is sure that the rest of the start can use what it needs."""
+    """Lock the data directory, and check that the rest of startup has the resources it needs."""
     config = run.config
     check_certificates(config)
     run.reserve.open()
@@ -117,12 +117,12 @@ async def _take_directory(run: Run) -> DataDirectory:
         raise EndedEarly
 
     def close_directory() -> None:
-        # If the log hangs, keep the lock until the process ends: only then can no write land any more.
+        # If the log hangs, keep the lock until the process exits, since a write may land until then.
         if not isinstance(run.fatal, LogStalled):
             directory.close()
 
     run.stack.callback(close_directory)
-    run.reserve.open()  # again, for a volume that has come late
+    run.reserve.open()  # again, in case a volume was mounted late
     run.spawn(_end_if_hidden(run, Volume(config.data_dir)), "volume")
     remove_left_over(config.data_dir)
     for url in (*config.listen_client_urls, *config.listen_peer_urls, *config.listen_metrics_urls):
@@ -159,13 +159,13 @@ async def start_fault_injection(run: Run, faults: FaultyTransport, node: Node, s
 
 
 async def track_outdated(store: Store, outdated: set[int]) -> None:
-    """Keep the ids of those members in `outdated`, until cancelled.
+    """Keep `outdated` filled with the ids of members that run an outdated release, until cancelled.
 
-    Run it after `publish_member`. Earlier, the state may show members as they were before their upgrades,
-    and a member that refused them would never learn better.
+    Run this after `publish_member`. Before that, the state may predate the members' upgrades, and a member
+    that rejected them would never be corrected.
 
-    Their published attributes do. This module can go once the previous release names its number
-    (raft/release.py).
+    The release is inferred from published attributes. This function can be removed once the previous release
+    reports its number (raft/release.py).
     """
     while True:
         with suppress(ApiError, StateError):  # the state is being replaced
@@ -176,7 +176,7 @@ async def track_outdated(store: Store, outdated: set[int]) -> None:
 
 
 async def watch_space(run: Run, monitor: Monitor, node: Node) -> SpaceMonitor:
-    """Measure the free space, now and from now on."""
+    """Measure the free space now, and keep measuring it in the background."""
     config, reserve, context = run.config, run.reserve, monitor.context
 
     def measure() -> Space:
@@ -256,7 +256,7 @@ async def publish(run: Run, context: ApiContext, space: SpaceMonitor) -> None:
         context, config.name, config.advertise_client_urls, coordinator_urls=coordinator_urls
     )
     run.spawn(track_outdated(context.store, run.outdated), "outdated members")
-    await asyncio.to_thread(context.store.remove_damaged)  # if the replay alone could not justify that
+    await asyncio.to_thread(context.store.remove_damaged)  # in case the replay alone did not allow it
     run.host.on_ready()
     addresses = ",".join(run.config.listen_client_urls)
     logger.info("ready to serve client requests on %s", addresses)

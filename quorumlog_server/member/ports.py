@@ -1,4 +1,4 @@
-"""The ports on which a member answers clients and probes."""
+"""The ports on which a member serves clients and probes."""
 
 from __future__ import annotations
 
@@ -95,8 +95,8 @@ async def listen_for_clients(
     servers: list[GrpcServer],
     wait_left_s: Callable[[], float] = lambda: GRPC_GRACE_S,
 ) -> None:
-    """Start a server for each URL, and add it to `servers`. `wait_left_s` returns the longest time that a
-    server may give its clients when it stops."""
+    """Start a server for each URL, and add it to `servers`. `wait_left_s` returns the maximum grace period
+    that a stopping server may give its clients."""
 
     async def stop(server: GrpcServer) -> None:
         await server.stop(min(GRPC_GRACE_S, wait_left_s()))
@@ -118,7 +118,7 @@ async def listen_for_clients(
 
 
 def listen_for_probes(config: ServeConfig, stack: AsyncExitStack) -> StoreHttpServer:
-    """Answer probes at --listen-metrics-urls from now on."""
+    """Start serving probes at --listen-metrics-urls."""
     files = config.client_tls
     tls = None if files is None else server_credentials(*files)
     probes = StoreHttpServer(answer_unready)
@@ -127,10 +127,10 @@ def listen_for_probes(config: ServeConfig, stack: AsyncExitStack) -> StoreHttpSe
 
 
 def explain_to_probes(config: ServeConfig, stack: AsyncExitStack) -> Callable[[str], None]:
-    """Answer probes, and return a function that sets why this member is not ready."""
+    """Start serving probes, and return a function that sets the reason for not being ready."""
     try:
         probes = listen_for_probes(config, stack)
-    except ListenError:  # a port that is taken is reported later, after the lock
+    except ListenError:  # a port in use is reported later, after the lock
         return lambda reason: None
 
     def explain(reason: str) -> None:

@@ -1,7 +1,7 @@
 """The process of `quorumlog serve`: signals, exits, the watchdog and the garbage collector.
 
-A second signal ends the process at once, which is no worse than a crash. Shutdown does not wait for a disk
-that hangs: clients get their answers where possible, the reason is reported, and the process ends.
+A second signal exits immediately, which is no worse than a crash. Shutdown does not wait for a hung disk:
+clients get their responses where possible, the reason is reported, and the process exits.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ LAST_MESSAGE_S_MAX: Final = DRAIN_S_MAX + 1.0
 """The timeout for the last message of a member whose event loop hangs."""
 
 END_S_MAX: Final = 15.0
-"""The deadline for the process to exit, whatever hangs."""
+"""The deadline for the process to exit, even if something hangs."""
 
 POLL_INTERVAL_S: Final = 1.0
 
@@ -39,20 +39,20 @@ POLL_INTERVAL_S: Final = 1.0
 class LoopWatchdog:
     """A thread that watches the event loop. Call `start` on the loop.
 
-    If the log's disk hangs, the node itself notices, on the event loop (raft.runtime.log_stalls). But the
-    loop's own thread also reads and writes LevelDB, and reads old entries of the log. If such a call does not
-    return, this member neither leads nor follows, and reacts to no signal. The other members elect a leader,
-    since its heartbeats stop. Here a thread sees that the loop makes no progress, and ends the process.
+    The node detects a hung log disk itself, on the event loop (raft.runtime.log_stalls). But the loop's
+    thread also reads and writes LevelDB, and reads old log entries. If such a call blocks, this member
+    neither leads nor follows, and ignores signals. Its heartbeats stop, so the others elect a new leader.
+    This thread detects that the loop is making no progress, and terminates the process.
 
-    The thread counts its own wake-ups rather than seconds, as the node counts ticks: a pause of the whole
-    process does not count. Neither does the time in which the loop waits for a busy CPU. On an overloaded
-    machine, the second that a start needs can take a minute, while this thread hardly waits.
+    The thread counts its own wake-ups rather than seconds, as the node counts ticks, so a pause of the whole
+    process does not count. Neither does time that the loop spends waiting for a CPU: on an overloaded
+    machine, a one-second startup can take a minute, while this thread is barely delayed.
     """
 
     def __init__(
         self, limit_s: float, ended: Callable[[float], None], *, interval_s: float = POLL_INTERVAL_S
     ) -> None:
-        """The thread calls `ended` once, if the loop has made no progress for `limit_s`."""
+        """Create a watchdog that calls `ended` once if the loop makes no progress for `limit_s`."""
         self._limit_s = limit_s
         self._ended = ended
         self._interval_s = interval_s
@@ -87,8 +87,7 @@ class LoopWatchdog:
 
 
 def queued_for_cpu_s(thread: int) -> float:
-    """Return how long a thread of this process was ready to run, but waited for a CPU. 0 if the kernel does
-    not count that."""
+    """Return how long a thread of this process has waited for a CPU, or 0 if the kernel does not track it."""
     try:
         with open(f"/proc/self/task/{thread}/schedstat", encoding="ascii") as counters:
             return int(counters.read().split()[1]) / 1e9
@@ -97,7 +96,7 @@ def queued_for_cpu_s(thread: int) -> float:
 
 
 class MemberProcess(Host):
-    """A process that ends with its member, by force if necessary."""
+    """A process that exits with its member, by force if necessary."""
 
     def __init__(self, config: ServeConfig, complain: Callable[[str], None]) -> None:
         """Report the reason for a forced exit to `complain`, since no exception reaches the caller then."""
@@ -105,10 +104,10 @@ class MemberProcess(Host):
         self._complain = complain
         self._member = Member(config, _host=self)
         self._is_signalled = False
-        _null_device()  # a stop needs it, and may find no descriptor left
+        _null_device()  # shutdown needs it, and descriptors may have run out by then
 
     async def run(self) -> None:
-        """Serve until a signal. Raises what `Member.run` raises."""
+        """Serve until a signal. Raises the same errors as `Member.run`."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)
@@ -125,10 +124,10 @@ class MemberProcess(Host):
             watchdog.stop()
 
     def on_ready(self) -> None:
-        # Everything that exists now lives as long as the process: the garbage collector need not look at it.
+        # Everything that exists now lives as long as the process, so the garbage collector can skip it.
         gc.collect()
         gc.freeze()
-        # New ones are seldom in cycles: with Python's threshold of 700, sagas take 8 % more CPU time.
+        # New objects are rarely in cycles; with Python's threshold of 700, sagas take 8 % more CPU time.
         gc.set_threshold(10_000)
 
     def on_stopping(self) -> None:
@@ -155,10 +154,10 @@ class MemberProcess(Host):
         self._member.stop()
 
     def _end_hanging(self, hung_s: float) -> None:
-        """End the process because the event loop hangs. Called in the watchdog's thread.
+        """Exit because the event loop hangs. Called in the watchdog's thread.
 
-        The loop may hold any lock, including that of the log output. Then the error message waits for it, but
-        the exit does not.
+        The loop may hold any lock, including the log output's. The error message then blocks, but the exit
+        does not.
         """
         _end_process_after(LAST_MESSAGE_S_MAX)
         self._complain(
@@ -170,22 +169,22 @@ class MemberProcess(Host):
 
 
 def _end_process_after(after_s: float) -> None:
-    """End the process with EXIT_FATAL after `after_s`, whatever it does then.
+    """Exit with EXIT_FATAL after `after_s`, regardless of what the process is doing.
 
-    When LevelDB is closed it waits for its own thread, and no Python code can run meanwhile. If the disk
-    hangs, neither the event loop nor another thread could end the process. The timer of faulthandler runs
-    outside of Python.
+    Closing LevelDB waits for its background thread, and no Python code can run meanwhile. If the disk hangs,
+    neither the event loop nor another thread could exit the process. faulthandler's timer runs outside
+    Python.
     """
     faulthandler.dump_traceback_later(after_s, exit=True, file=_null_device())
 
 
 @cache
 def _null_device() -> int:
-    """Return a descriptor that discards output, and stays open until the process ends."""
+    """Return a descriptor that discards output, and stays open until the process exits."""
     return os.open(os.devnull, os.O_WRONLY)
 
 
 def _exit_now(status: int) -> None:
-    """End without cleaning up, like a crash. Acknowledged writes are on disk."""
+    """Exit without cleaning up, like a crash. Acknowledged writes are on disk."""
     finish_standard_error()
     os._exit(status)

@@ -1,16 +1,16 @@
-"""With --auto-join, replaces a member whose data directory is unusable, and sets that aside (ADR 0047).
+"""With --auto-join, replaces a member whose data directory is unusable, and quarantines it (ADR 0047).
 
 A directory is unusable if it is damaged, if its member was replaced while the volume was missing, or if the
 leader has evicted its member.
 
-    waiting     the directory is locked and unchanged. raft/runtime/membership/rejoining.py asks the peers
-    replaced    the leader has committed a new member in the place of the old one
+    waiting     the directory is locked and unchanged. raft/runtime/membership/rejoining.py queries peers
+    replaced    the leader has committed a new member in place of the old one
     set aside   the old files have moved into a subdirectory (files/set_aside.py)
     joined      the directory has the new identity (join.py), and the member starts as usual
     caught up   after an eviction, the old files are deleted, unless they are damaged
 
-After a crash before it has joined, the next start asks again, and replaces whichever member has the place.
-After a later one, it resumes.
+After a crash before joining, the next start queries again and replaces whichever member holds the position.
+After a later crash, it resumes.
 """
 
 from __future__ import annotations
@@ -41,20 +41,20 @@ logger = logging.getLogger("quorumlog.serve")
 _Labels: TypeAlias = tuple[tuple[str, str], ...]
 
 SET_ASIDE_MAX: Final = 3
-"""With this many directories set aside, a member waits for an operator. Otherwise a disk that keeps damaging
-files would fill up, and the cluster would send it snapshots forever. Those that are only outdated do not
-count."""
+"""With this many quarantined directories, a member waits for an operator. Otherwise a disk that keeps
+damaging files would fill up, and the cluster would send it snapshots forever. Directories that are merely
+outdated do not count."""
 
 
 def may_rejoin(config: ServeConfig, error: BaseException | None) -> bool:
-    """Return whether a new data directory may be the remedy for the error that has ended a member."""
+    """Return whether a new data directory may fix the error that stopped a member."""
     return config.auto_join and isinstance(error, (*bootstrap.DAMAGE_ERRORS, DamagedNote, MemberRemoved))
 
 
 async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> None:
-    """Give the data directory a new member. Also returns if the wait is ended, or another directory appears.
+    """Give the data directory a new member. Return early if the wait is ended or another directory appears.
 
-    Raises `error` if that is for an operator to do. Raises ListenError, StorageError and OSError.
+    Raises `error` if an operator must resolve it. Raises ListenError, StorageError and OSError.
     """
     data_dir = config.data_dir
     volumes = [Volume(os.path.join(data_dir, name)) for name in ("", "log", "state")]
@@ -102,8 +102,7 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
 
 
 async def delete_outdated(node: Node) -> None:
-    """Delete the directories of this machine's evicted members, once `node` has all of their data and
-    more."""
+    """Delete the directories of this machine's evicted members, once `node` has caught up past them."""
     outdated = set_aside.outdated(node.config.data_dir)
     if outdated:
         await _catch_up(node)
@@ -118,7 +117,7 @@ async def delete_outdated(node: Node) -> None:
 
 
 async def _catch_up(node: Node) -> None:
-    """Wait until `node` has applied all that is committed, and is a voter."""
+    """Wait until `node` has applied all committed entries and is a voter."""
     while True:
         with suppress(RaftError):
             await node.read_barrier()
@@ -128,29 +127,29 @@ async def _catch_up(node: Node) -> None:
 
 
 def _logged_urls_and_labels(data_dir: str) -> tuple[dict[NodeId, tuple[str, ...]], _Labels]:
-    """Return all members' peer URLs and this one's labels, as far as the directory tells them. Blocks."""
-    found = inspect_directory(data_dir)
-    members = logged_members(found) if found.directory is not None else {}
-    if own := bootstrap.logged_owner(found):
-        members[own.node_id], labels = own, own.labels
+    """Return all members' peer URLs and this one's labels, as recorded in the directory. Blocks."""
+    inspection = inspect_directory(data_dir)
+    members = logged_members(inspection) if inspection.directory is not None else {}
+    if owner := bootstrap.logged_owner(inspection):
+        members[owner.node_id], labels = owner, owner.labels
     else:  # it never caught up, so the directory of its predecessor may still be there
         labels = next(filter(None, map(_logged_labels, set_aside.outdated(data_dir).values())), ())
     return {node_id: member.peer_urls for node_id, member in members.items()}, labels
 
 
 def _logged_labels(data_dir: str) -> _Labels:
-    own = bootstrap.logged_owner(inspect_directory(data_dir))
-    return own.labels if own else ()
+    owner = bootstrap.logged_owner(inspect_directory(data_dir))
+    return owner.labels if owner else ()
 
 
 def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None:
-    """Return the directory's member, unless it must stay as it is whatever the peers say."""
+    """Return the directory's member, or None if it must be kept regardless of the peers' responses."""
     if not set_aside.can_move(data_dir) or Path(data_dir, second_cluster.NAME).exists():
         return None
     if (log := Path(data_dir, "log")).is_dir() and not any(log.iterdir()):
-        return None  # a mount point, whose volume is late
+        return None  # a mount point whose volume is not mounted yet
     owner = bootstrap.find_owner(data_dir)
-    # Damage that a second reading does not find was not on the disk.
+    # Damage that a second read does not find was not on the disk.
     if owner is not None and isinstance(error, bootstrap.DAMAGE_ERRORS) and not owner.is_damaged:
         return None
     return owner

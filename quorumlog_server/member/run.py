@@ -1,4 +1,4 @@
-"""One run of a member, from a start to the next stop: what its parts share, and how they end."""
+"""One run of a member, from startup to shutdown: its components' shared state and lifecycle."""
 
 from __future__ import annotations
 
@@ -25,56 +25,55 @@ STOP_S_MAX: Final = 10.0
 """The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
 
 STOP_WAITS_S_MAX: Final = 6.0
-"""How long the steps of a stop may wait in total for participants, proposals and clients. Without a
-quorum each step would use up its own timeout, and their sum exceeds `STOP_S_MAX`. A leader's handover does
-not count, since the other members would pay for its failure."""
+"""The total time that shutdown may wait for participants, proposals and clients. Without a quorum each step
+would use up its own timeout, and their sum exceeds `STOP_S_MAX`. A leader's handover does not count, since
+cutting it short would hurt the other members."""
 
 
 class Host:
-    """The hooks into the member's process. These defaults suit one that outlives its member, such as that of
-    a test. process.py has the one of `serve`.
+    """Hooks into the member's process. The defaults suit a process that outlives its member, such as a
+    test's. process.py has the implementation for `serve`.
 
-    Sockets, clocks and files are not part of this. All layers get them from the event loop and the standard
-    library, so that is where the simulator replaces them.
+    Sockets, clocks and files are not included. All layers get them from the event loop and the standard
+    library, which is where the simulator replaces them.
     """
 
     def node_options(self) -> dict[str, Any]:
-        """Return further arguments for `Node.start`, such as workers for disk I/O that need no threads."""
+        """Return extra arguments for `Node.start`, such as workers for disk I/O that need no threads."""
         return {}
 
     def watching_loop(self) -> AbstractContextManager[None]:
-        """Return a context in which an event loop that hangs ends the process."""
+        """Return a context in which a hung event loop terminates the process."""
         return nullcontext()
 
     def on_started(self, node: Node, monitor: Monitor) -> None:
-        """Called when all parts of the member run."""
+        """Called once all of the member's components are running."""
 
     def on_ready(self) -> None:
-        """Called when the member knows a leader, and has served a write."""
+        """Called when the member has a leader and has served a write."""
 
     def on_stopping(self) -> None:
-        """Called when the member begins to stop."""
+        """Called when the member starts shutting down."""
 
     def on_stepped_aside(self) -> None:
-        """Called when the member has stopped, and will start again."""
+        """Called when the member has stopped and will restart."""
 
     def abort(self, error: BaseException | None) -> None:
-        """End the process without cleaning up, if it belongs to the member."""
+        """Exit the process without cleaning up, if it belongs to the member."""
 
 
 class EndedEarly(Exception):
-    """The run should end before its start is done."""
+    """The run was ended before startup completed."""
 
 
 def is_from_closed_store(error: BaseException) -> bool:
-    """Return whether an error only says that the store is closed. A failing node closes it before it reports
-    why."""
+    """Return whether an error only means that the store is closed, which a failing node does before it
+    reports the cause."""
     return isinstance(error, ApiError) and error.message == SERVER_STOPPED.message
 
 
 class Run:
-    """The state that the parts of a running member share. The first fatal error of any part ends all of
-    them."""
+    """The state shared by a running member's components. The first fatal error in any of them stops all."""
 
     def __init__(self, config: ServeConfig, host: Host, reserve: DiskReserve, unready: UnreadyStatus) -> None:
         self.config = config
@@ -82,19 +81,19 @@ class Run:
         self.reserve = reserve
         self.unready = unready
         self.stack = AsyncExitStack()
-        """Stops the parts, in the reverse order of their starts."""
+        """Stops the components in reverse startup order."""
         self.ended = asyncio.Event()
-        """Set by a request to stop, or by a fatal error, which is in `fatal`."""
+        """Set on a stop request or a fatal error, which is stored in `fatal`."""
         self.fatal: BaseException | None = None
         self.faults: FaultyTransport | None = None
-        """None without --enable-fault-injection: then nothing stands between the node and its network."""
+        """The transport wrapper for --enable-fault-injection; None if the flag is not set."""
         self.outdated: set[int] = set()
-        """The members that the transport refuses unless they name their release (`track_outdated`)."""
+        """The members that the transport rejects unless they report their release (`track_outdated`)."""
         self._is_stopping = False
         self._waits_end_s = math.inf
 
     async def serve(self, start: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
-        """Call `start`, wait for the end, and stop what was started. Raises the fatal error, if any."""
+        """Call `start`, wait for `ended`, and stop what was started. Raises the fatal error, if any."""
         try:
             with suppress(EndedEarly):
                 await start(self)
@@ -102,14 +101,14 @@ class Run:
         except Exception as error:
             if is_from_closed_store(error):
                 await self.ended.wait()  # for the node's own error
-            if self.fatal is None:  # else the start failed because the node had ended
+            if self.fatal is None:  # otherwise startup failed because the node had stopped
                 if not isinstance(error, (RaftError, StateError, OSError)):
                     raise
                 self.fatal = error
         finally:
             self._is_stopping = True
             self._waits_end_s = asyncio.get_running_loop().time() + STOP_WAITS_S_MAX
-            if self.fatal is None:  # otherwise the process fails, or goes on: systemd would then kill it
+            if self.fatal is None:  # otherwise the process fails, or continues and systemd would kill it
                 notify("STOPPING=1\nSTATUS=stopping")
             self.host.on_stopping()
             try:
@@ -119,19 +118,19 @@ class Run:
                 logger.error("the stop took longer than %g s and was given up", STOP_S_MAX)
                 self.host.abort(self.fatal)
         if isinstance(self.fatal, LogStalled):
-            # A normal exit would wait for threads of Python and LevelDB, which wait for the disk.
+            # A normal exit would wait for Python's and LevelDB's threads, which are blocked on the disk.
             self.host.abort(self.fatal)
         if self.fatal is not None:
             raise self.fatal
         logger.info("stopped")
 
     def wait_left_s(self) -> float:
-        """Return how much longer the steps of the stop may wait for others."""
+        """Return how much longer shutdown may wait for other parties."""
         return max(self._waits_end_s - asyncio.get_running_loop().time(), 0.0)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Run `work` in the background. If it fails, its error ends the run, unless it only shows
-        that the node has ended: that has a reason of its own."""
+        """Run `work` in the background. A failure ends the run, unless it merely results from the node
+        stopping, which has its own cause."""
         task = asyncio.ensure_future(work)
         task.set_name(f"serve {name}")
 

@@ -1,4 +1,4 @@
-"""When the certificates of a process expire, on each port that has TLS."""
+"""Reports certificate expiry dates for each TLS port of a process."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ class Port(StrEnum):
     PEER = "peer"
     COORDINATOR = "coordinator"
     METRICS = "metrics"
-    """The metrics port of a standalone coordinator. A member's has the certificates of its client port."""
+    """The metrics port of a standalone coordinator. A member's uses its client port's certificates."""
     STORE = "store"
-    """The connections of such a process to etcd."""
+    """A standalone coordinator's connections to etcd."""
 
 
 class Role(StrEnum):
     LEAF = "leaf"
     """The certificate that the port presents."""
     ISSUER = "issuer"
-    """The CA in the chain of that certificate which expires first."""
+    """The first CA to expire in the leaf's chain."""
     TRUSTED = "trusted"
-    """The next to expire of the CAs by which the port verifies the other side."""
+    """The next CA to expire among those that the port uses to verify the other side."""
 
 
 class Certificates:
-    """The certificates in use. It reloads the same files as the ports of this process."""
+    """The certificates in use, reloaded from the same files as the ports of this process."""
 
     def __init__(self, files: Mapping[Port, TlsFiles | None]) -> None:
         """Load the files. Raises OSError and ValueError, which name the file."""
@@ -55,19 +55,19 @@ class Certificates:
         for port, context in self._contexts.items():
             chains[port], trusted[port] = map(from_pem, pem_in_use(context))
         # Clients trust a CA that is often only in the file of another port.
-        known = [each for authorities in trusted.values() for each in authorities]
+        all_trusted = [each for authorities in trusted.values() for each in authorities]
         for port, chain in chains.items():
             if chain:
                 yield port, Role.LEAF, chain[0]
-                authorities = trusted[port] if port is Port.PEER else known
+                authorities = trusted[port] if port is Port.PEER else all_trusted
                 if issuers := _issuers(chain, authorities):
                     yield port, Role.ISSUER, first_to_expire(issuers, authorities)
-            # Each member reports its own chain. So a CA that none of them has any more does not matter.
+            # Each member reports its own chain, so a CA that no member uses any more does not matter.
             if trusted[port] and port is not Port.PEER:
                 yield port, Role.TRUSTED, next_to_expire(trusted[port], time.time())
 
     def metrics(self, peer_tls: PeerTls | None = None) -> list[Metric]:
-        """Return the metrics of the expiry dates. This blocks: call it in a thread."""
+        """Return the expiry metrics. This blocks: call it in a thread."""
         # Imported late: it takes 2 MB of memory.
         from prometheus_client.core import GaugeMetricFamily
 
@@ -80,15 +80,15 @@ class Certificates:
             family.add_metric([port, role, certificate.common_name], certificate.expires_s)
             if role is not Role.TRUSTED:
                 chain_ends_s[port] = min(certificate.expires_s, chain_ends_s.get(port, certificate.expires_s))
-        found: list[Metric] = [family] if family.samples else []
+        families: list[Metric] = [family] if family.samples else []
         if Port.CLIENT in chain_ends_s:
             text = "Unix time at which the certificate chain of the client port expires."
-            found.append(gauge(SERVER_METRIC, text, chain_ends_s[Port.CLIENT]))
+            families.append(gauge(SERVER_METRIC, text, chain_ends_s[Port.CLIENT]))
         if peer_tls is not None:
             accepted_until_s = peer_tls.examine().expires_s
             text = "Unix time at which the peer certificate chain expires; 0 if peers reject it."
-            found.append(gauge(PEER_METRIC, text, min(accepted_until_s, chain_ends_s.get(Port.PEER, 0))))
-        return found
+            families.append(gauge(PEER_METRIC, text, min(accepted_until_s, chain_ends_s.get(Port.PEER, 0))))
+        return families
 
 
 def _context(port: Port, files: TlsFiles) -> ssl.SSLContext:
@@ -98,8 +98,8 @@ def _context(port: Port, files: TlsFiles) -> ssl.SSLContext:
 
 
 def _issuers(chain: list[Certificate], authorities: list[Certificate]) -> list[Certificate]:
-    """Return the CAs that are presented with the leaf, or else the longest-lasting one that has issued it."""
+    """Return the CAs presented with the leaf, or else its longest-lived issuer."""
     leaf, *presented = chain
-    fitting = [each for each in authorities if leaf.is_issued_by(each) and each != leaf]
-    fitting.sort(key=lambda each: first_to_expire([each], authorities).expires_s)
-    return presented or fitting[-1:]
+    candidates = [each for each in authorities if leaf.is_issued_by(each) and each != leaf]
+    candidates.sort(key=lambda each: first_to_expire([each], authorities).expires_s)
+    return presented or candidates[-1:]

@@ -1,14 +1,14 @@
 """Predicts when a member runs out of space, on its disk or under its quota.
 
-The rule: take the most room that there was on each of the last four days. The *growth* is the smallest of the
-three decreases from one day to the next. The time left is the least room of the last day, divided by that.
+Take the peak free space on each of the last four days. The *growth* is the smallest of the three day-to-day
+decreases. The time left is the last day's minimum free space divided by the growth.
 
-    the most room of a day    is what compaction and garbage collection leave, so their sawtooth cancels out
-    the smallest decrease     ignores a bulk load of up to a day, and is gone as soon as space is freed
-    the least room            is where the sawtooth first reaches the limit
+    the daily peak            is what compaction and garbage collection leave, so their sawtooth cancels out
+    the smallest decrease     ignores a bulk load of up to a day, and vanishes as soon as space is freed
+    the minimum               is where the sawtooth first reaches the limit
 
-The same rule applies to the last four hours, to catch a sudden rise. That counts only if it leaves less than
-half a day, so that the busy hours of a day are not taken for its average.
+The same rule is applied to the last four hours, to catch a sudden rise. That result counts only if it is
+under half a day, so that a day's busy hours are not mistaken for its average.
 
 The samples are kept in memory. After a restart there is no forecast until they cover the four periods again.
 """
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 SPACE_LEFT_METRIC: Final = "quorumlog_space_left_seconds"
 DISK: Final = "disk"
 QUOTA: Final = "quota"
-"""The values of its label `limit`."""
+"""The values of the `limit` label."""
 
 SAMPLE_INTERVAL_S: Final = 120
 PERIODS: Final = 4
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
 HORIZONS_S: Final = {HOUR_S: DAY_S / 2, DAY_S: math.inf}
-"""For each length of a period, how far its growth is extrapolated."""
+"""Maps each period length to how far its growth is extrapolated."""
 
 
 class SpaceForecast:
@@ -59,9 +59,9 @@ class SpaceForecast:
             samples.append(free_bytes)
 
     def left_s(self) -> dict[str, float]:
-        """Return the time until each limit is reached. One that is not being approached is left out."""
-        found = {limit: _left_s(list(samples)) for limit, samples in self._free_bytes_samples.items()}
-        return {limit: left_s for limit, left_s in found.items() if left_s < math.inf}
+        """Return the time until each limit is reached, omitting limits that are not being approached."""
+        estimates = {limit: _left_s(list(samples)) for limit, samples in self._free_bytes_samples.items()}
+        return {limit: left_s for limit, left_s in estimates.items() if left_s < math.inf}
 
     def metric(self) -> Metric:
         from prometheus_client.core import GaugeMetricFamily  # imported late: it takes 2 MB of memory
@@ -74,8 +74,8 @@ class SpaceForecast:
 
 
 def _left_s(samples: Sequence[int]) -> float:
-    found = ((_extrapolate(samples, period_s), horizon_s) for period_s, horizon_s in HORIZONS_S.items())
-    return min((left_s for left_s, horizon_s in found if left_s < horizon_s), default=math.inf)
+    estimates = ((_extrapolate(samples, period_s), horizon_s) for period_s, horizon_s in HORIZONS_S.items())
+    return min((left_s for left_s, horizon_s in estimates if left_s < horizon_s), default=math.inf)
 
 
 def _extrapolate(samples: Sequence[int], period_s: int) -> float:

@@ -1,7 +1,7 @@
-"""Health checks with etcd's names and answers: /health of all versions, /livez and /readyz since 3.5.11.
+"""Health checks with etcd's names and responses: /health (all versions), and /livez and /readyz since 3.5.11.
 
-/livez is about this member alone, for supervisors that restart processes. /readyz and /health tell load
-balancers whether clients are served, which needs a majority.
+/livez covers this member alone, for supervisors that restart processes. /readyz and /health show load
+balancers whether clients can be served, which requires a majority.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ SCRAPE_CHECK_S_MAX: Final = 1.0
 metrics at all from a member without a majority."""
 
 Check: TypeAlias = Callable[[], Awaitable[str | None]]
-"""Returns what is wrong; None if nothing is."""
+"""A function that returns a description of the problem, or None if healthy."""
 
 
 class CheckId(NamedTuple):
-    """A check as the metrics name it."""
+    """The metric labels that identify a check."""
 
     kind: str
     """livez or readyz."""
@@ -46,20 +46,20 @@ class Health:
         self._timeout_s = context.settings.request_timeout_s
         self.checks: Mapping[CheckId, Check] = {
             CheckId("livez", "serializable_read"): self._local_read,
-            CheckId("readyz", "data_corruption"): self._comparison,
+            CheckId("readyz", "data_corruption"): self._state_comparison,
             CheckId("readyz", "serializable_read"): self._local_read,
             CheckId("readyz", "linearizable_read"): self._linearizable_read,
-            CheckId("readyz", "non_learner"): self._vote,
+            CheckId("readyz", "non_learner"): self._non_learner,
         }
         self.passed: Counter[CheckId] = Counter()
-        """How often each check found nothing wrong."""
+        """How often each check passed."""
         self.failed: Counter[CheckId] = Counter()
         self.successes = 0
-        """How often /health answered true."""
+        """How often /health reported true."""
         self.failures = 0
 
     async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str | None:
-        """Return why /health is false; None if it is true. `excluded`: alarms that do not count."""
+        """Return why /health is false, or None if it is true. Alarms in `excluded` are ignored."""
         if names := {AlarmType.Name(kind) for kind in alarms.in_force(self._context)}.difference(excluded):
             reason: str | None = f"ALARM {min(names)}"
         elif not is_serializable and not self._replica.leader:
@@ -74,8 +74,7 @@ class Health:
         return reason
 
     async def run(self, checks: Collection[CheckId]) -> tuple[bool, str]:
-        """Return whether all these checks passed, and a line for each, in the form that Kubernetes servers
-        use."""
+        """Run `checks`. Return whether all passed, and a line for each in Kubernetes' format."""
         is_healthy, lines = True, []
         for check in checks:
             failure = await self._result(check)
@@ -115,14 +114,14 @@ class Health:
             return str(from_raft(error, leader_known=bool(self._replica.leader)))
         return await self._local_read()
 
-    async def _comparison(self) -> str | None:
+    async def _state_comparison(self) -> str | None:
         store, replica = self._store, self._replica
         if store.is_lost:
             return None
-        found = differences(store.published_members(), replica.members)
-        if replica.node_id in found.wrong:
-            return found.describe(replica.node_id)
+        diverged = differences(store.published_members(), replica.members)
+        if replica.node_id in diverged.wrong:
+            return diverged.describe(replica.node_id)
         return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.in_force(self._context) else None
 
-    async def _vote(self) -> str | None:
+    async def _non_learner(self) -> str | None:
         return LEARNER_UNSUPPORTED.message if self._replica.is_learner else None

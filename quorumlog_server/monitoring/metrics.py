@@ -1,9 +1,9 @@
-"""Metrics of a member in the format of Prometheus, under the names that etcd's dashboards and alerts read.
+"""A member's Prometheus metrics, under the names that etcd's dashboards and alerts use.
 
-They cost a request nothing: the counters exist anyway, and are read only on a scrape. A metric that does
-not apply, such as that of a quota that is not set, is left out, so that alerts on it stay silent.
+They add no per-request cost: the counters exist anyway, and are read only on a scrape. A metric that does not
+apply, such as an unset quota, is omitted so that alerts on it stay silent.
 
-The counters of the ack policy are named after MySQL's Rpl_semi_sync_source_* status variables.
+The ack policy's counters are named after MySQL's Rpl_semi_sync_source_* status variables.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
 _CALL_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 _CODES: Final = {code: code.name.title().replace("_", "") for code in Code} | {Code.CANCELLED: "Canceled"}
-"""The names that grpc-go gives them."""
+"""grpc-go's names for the status codes."""
 
 OUTSIDER: Final = "quorumlog_peer_outsider"
 OUTSIDER_LABELS: Final = ("kind", "member_id", "address")
@@ -68,8 +68,7 @@ class Metrics:
         self._process = ProcessCollector(registry=None)
 
     def read(self, checked: Mapping[CheckId, bool]) -> Sequence[Metric]:
-        """Return their current values. Call it on the member's event loop. `checked`: which health checks
-        pass."""
+        """Return the current metrics, given the health check results. Call this on the event loop."""
         return [
             *_raft(self._node, etcd_version(self._context)),
             *_disks(self._node, self._context.store),
@@ -136,7 +135,7 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
         "Leader changes that this member has seen.",
         stats.leader_changes,
     )
-    # In etcd these are gauges, although their names end like those of counters.
+    # In etcd these are gauges, although their names end in _total.
     yield gauge(
         prefix + "proposals_committed_total", "Index of the last committed entry.", status.commit_index
     )
@@ -167,11 +166,11 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
         "Whether this member lost data, and has no vote until it has caught up.",
         status.is_recovering,
     )
-    own = node.members.get(status.node_id)
+    member = node.members.get(status.node_id)
     yield gauge(
         "quorumlog_moved",
         "Whether the member list has outdated peer URLs for this member.",
-        own is not None and set(own.peer_urls) != set(node.config.own_peer_urls),
+        member is not None and set(member.peer_urls) != set(node.config.own_peer_urls),
     )
     yield gauge("quorumlog_target_voters", "--target-voters of this member.", node.config.target_voters)
     total, last_unix_s = node.dead_member_removals
@@ -291,17 +290,17 @@ def _unreachable_voters(node: Node) -> Metric:
 
 
 def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
-    """Yield counters for every code from the start: if a series began with its first failure, no monitor
-    would see an increase."""
+    """Yield counters for every code up front. If a series started at its first failure, monitors would miss
+    the increase."""
     started = Metric("grpc_server_started", "Client RPCs started.", "counter")
     handled = Metric("grpc_server_handled", "Client RPCs completed, successfully or not.", "counter")
     for path in servers[0] if servers else ():
         calls = [server[path] for server in servers]
         service, _, method = path[1:].rpartition("/")
         labels = dict(zip(_CALL_LABELS, (calls[0].kind, service, method), strict=True))
-        started.add_sample("grpc_server_started_total", labels, sum(one.started for one in calls))
-        failed = sum((Counter(one.failed) for one in calls), Counter[Code]())
-        ended = {"OK": sum(one.succeeded for one in calls)} | {_CODES[code]: failed[code] for code in Code}
+        started.add_sample("grpc_server_started_total", labels, sum(each.started for each in calls))
+        failed = sum((Counter(each.failed) for each in calls), Counter[Code]())
+        ended = {"OK": sum(each.succeeded for each in calls)} | {_CODES[code]: failed[code] for code in Code}
         for code, count in ended.items():
             handled.add_sample("grpc_server_handled_total", {**labels, "grpc_code": code}, count)
     yield started
@@ -309,8 +308,8 @@ def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
 
 
 def _traffic(servers: Sequence[GrpcServer]) -> Iterator[Metric]:
-    known = [server.traffic_bytes for server in servers]
-    measured = [traffic for traffic in known if traffic is not None]
+    counts = [server.traffic_bytes for server in servers]
+    measured = [traffic for traffic in counts if traffic is not None]
     if measured:
         received, sent = map(sum, zip(*measured, strict=True))
         yield counter("etcd_network_client_grpc_received_bytes", "Bytes received from clients.", received)
@@ -320,15 +319,15 @@ def _traffic(servers: Sequence[GrpcServer]) -> Iterator[Metric]:
 def _health_checks(health: Health, checked: Mapping[CheckId, bool]) -> Iterator[Metric]:
     labels = ("type", "name")
     passes = GaugeMetricFamily("etcd_server_healthcheck", "Whether this check passes now.", labels=labels)
-    made = CounterMetricFamily(
+    performed = CounterMetricFamily(
         "etcd_server_healthchecks", "Health checks performed, by result.", labels=(*labels, "status")
     )
     for check, is_healthy in checked.items():
         passes.add_metric(check, is_healthy)
-        made.add_metric((*check, "success"), health.passed[check])
-        made.add_metric((*check, "error"), health.failed[check])
+        performed.add_metric((*check, "success"), health.passed[check])
+        performed.add_metric((*check, "error"), health.failed[check])
     yield passes
-    yield made
+    yield performed
 
 
 def gauge(name: str, text: str, value: float) -> Metric:
@@ -348,7 +347,7 @@ def _info(name: str, label: str, value: str) -> Metric:
 
 
 def counter(name: str, text: str, value: float) -> Metric:
-    """Return a counter. `name` comes without _total, which the format adds."""
+    """Return a counter. `name` omits _total, which the format adds."""
     metric = Metric(name, text, "counter")
     metric.add_sample(name + "_total", {}, value)
     return metric
@@ -441,6 +440,6 @@ def _lags(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
 
 
 def _by_member(name: str, text: str, values: Mapping[int, float], names: Mapping[int, str]) -> Metric:
-    """Return a gauge for each member. The id keeps the series apart if two members have the same name."""
+    """Return a gauge for each member. The id distinguishes the series if two members have the same name."""
     series = {(names.get(member, f"{member:x}"), f"{member:x}"): value for member, value in values.items()}
     return gauges(name, text, ["member", "member_id"], series)

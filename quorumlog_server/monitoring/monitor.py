@@ -43,16 +43,16 @@ Page: TypeAlias = Callable[[Query], Awaitable[Response]]
 
 
 class Monitor:
-    """Answers the requests of probes and monitors to one member."""
+    """Serves one member's HTTP endpoints for probes and monitors."""
 
     def __init__(self, context: ApiContext, node: Node) -> None:
         self.context = context
         self._node = node
         self.health = Health(context)
         self.servers: list[GrpcServer] = []
-        """Filled by `serve` as it starts them."""
+        """The gRPC servers, added by `serve` as it starts them."""
         self.certificates = Certificates({})
-        """Replaced by `serve` with those of its ports."""
+        """Replaced by `serve` with its ports' certificates."""
         self.forecast = SpaceForecast()
         """Run by `serve`."""
         self.coordinator: Coordinator | None = None
@@ -60,7 +60,7 @@ class Monitor:
         self.is_coordinator_closed: Callable[[], bool] = lambda: False
         """Replaced together with `coordinator`."""
         self.unready = UnreadyStatus()
-        """Replaced by `serve` with that of its process."""
+        """Replaced by `serve` with the process-wide status."""
         self._metrics: Metrics | None = None
         self._pages: dict[str, Page] = {
             "/version": self._version,
@@ -90,7 +90,7 @@ class Monitor:
         return text_response(HTTPStatus.OK, json.dumps(versions, separators=(",", ":")), JSON)
 
     async def _health(self, query: Query) -> Response:
-        """Answer /health. As in etcd, `exclude` names alarms to ignore."""
+        """Serve /health. As in etcd, `exclude` names alarms to ignore."""
         reason = await self.health.failure_reason(
             is_serializable=query.get("serializable", ("",))[0] == "true", excluded=query.get("exclude", ())
         )
@@ -107,7 +107,7 @@ class Monitor:
         return text_response(HTTPStatus.OK, (lines if "verbose" in query else "") + "ok\n")
 
     async def _show_metrics(self, query: Query) -> Response:
-        """Do the slow work in a thread, so that the member is not held up."""
+        """Serve /metrics. The slow work runs in a thread, so that it does not block the member."""
         in_thread = partial(asyncio.get_running_loop().run_in_executor, None)
         if self._metrics is None:
             await in_thread(import_module, "quorumlog_server.monitoring.metrics")
@@ -119,18 +119,18 @@ class Monitor:
         )
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
-        read = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
-        read += self.unready.metrics()
+        families = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
+        families += self.unready.metrics()
         kept = await in_thread(set_aside.directories, self._node.config.data_dir)
-        read.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(kept)))
-        read += await in_thread(self.certificates.metrics, self._node.config.transport.tls)
-        read.append(self.forecast.metric())
+        families.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(kept)))
+        families += await in_thread(self.certificates.metrics, self._node.config.transport.tls)
+        families.append(self.forecast.metric())
         if self.coordinator is not None:
             from quorumlog_server.monitoring.transactions import closed_metric, transaction_metrics
 
-            read += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
-            read.append(closed_metric(self.is_coordinator_closed()))
-        return text_response(HTTPStatus.OK, await in_thread(as_text, read), METRICS)
+            families += transaction_metrics(await self.coordinator.statistics(), time.time_ns() // 1_000_000)
+            families.append(closed_metric(self.is_coordinator_closed()))
+        return text_response(HTTPStatus.OK, await in_thread(as_text, families), METRICS)
 
 
 @contextmanager

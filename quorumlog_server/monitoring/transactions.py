@@ -1,4 +1,4 @@
-"""Metrics of distributed transactions and workflows. The number of their series has a limit."""
+"""Metrics of distributed transactions and workflows. Their cardinality is bounded."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from coordinator.workflows.census import FunctionLoad
 
 PARTICIPANTS_MAX: Final = 20
-"""Only those that have failed for longest have a series of their own."""
+"""The maximum participants with their own series. Those failing longest are chosen."""
 RECORDS_MAX: Final = 20
-"""The most unreadable records that have a series of their own."""
+"""The maximum unreadable records with their own series."""
 
 _BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 _PREFIX: Final = "quorumlog_transactions_"
 
 FUNCTIONS_MAX: Final = 100
-"""The most functions that have series of their own. Any client can name a new one."""
+"""The maximum functions with their own series, since any client can name a new function."""
 
 _WORKFLOW_PREFIX: Final = "quorumlog_workflows_"
 UNFINISHED: Final = _WORKFLOW_PREFIX + "unfinished"
@@ -81,8 +81,7 @@ def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:
 
 
 def _counters(metrics: Metrics) -> Iterator[Metric]:
-    """Yield counters for all models and final statuses from the start, so that monitors see the first
-    increase."""
+    """Yield counters for all models and final statuses up front, so that monitors see the first increase."""
     begun = Metric(_PREFIX + "begun", "Transactions started.", "counter")
     ended = Metric(_PREFIX + "ended", "Transactions finished.", "counter")
     for model in MODELS:
@@ -94,15 +93,15 @@ def _counters(metrics: Metrics) -> Iterator[Metric]:
     yield ended
     calls = Metric(_PREFIX + "calls", "Calls to participants.", "counter")
     for result in Result:
-        if result is not Result.LOST:  # then nobody knows whether it was made
+        if result is not Result.LOST:  # a lost call may never have been made
             calls.add_sample(calls.name + "_total", {"result": result}, metrics.calls[result])
     yield calls
     times = HistogramMetricFamily(
         _PREFIX + "seconds", "Duration of finished transactions.", labels=["status"]
     )
-    for status, known in metrics.times.items():
-        buckets = list(zip(_BOUNDS, accumulate(known.counts), strict=True))
-        times.add_metric([status], buckets, known.total_s)
+    for status, durations in metrics.times.items():
+        buckets = list(zip(_BOUNDS, accumulate(durations.counts), strict=True))
+        times.add_metric([status], buckets, durations.total_s)
     yield times
 
 
@@ -125,8 +124,8 @@ def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterat
 
 
 def workflow_metrics(workers: Mapping[str, int], functions: Sequence[FunctionLoad]) -> Iterator[Metric]:
-    """Yield the metrics of workers and functions. `workers` has the number for each service. The coordinator
-    limits the number of services."""
+    """Yield the metrics of workers and functions. `workers` is the worker count per service.
+    The coordinator limits the number of services."""
     by_service = GaugeMetricFamily(_WORKFLOW_PREFIX + "workers", "Live workers.", labels=["service"])
     for service, number in workers.items():
         by_service.add_metric([service], number)

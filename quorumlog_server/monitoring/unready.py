@@ -1,8 +1,8 @@
-"""Answers probes while a member starts, shuts down, or has stopped serving.
+"""Responds to probes while a member starts, shuts down, or has stopped serving.
 
-The client ports of a member that has stopped serving speak only HTTP/1.1. So gRPC clients find it down, and
-send it nothing: etcd's would not retry a write that it refused. Probes, monitors and `quorumlog doctor` still
-learn why.
+The client ports of a member that has stopped serving speak only HTTP/1.1, so gRPC clients see it as down and
+send it nothing. That matters because etcd's clients would not retry a rejected write. Probes, monitors and
+`quorumlog doctor` can still read the reason.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ STEPS_METRIC: Final = "quorumlog_steps_aside"
 
 
 async def answer_unready(request: Request, reason: str = UNREADY_REASON) -> Response:
-    """Answer that the member is alive, and does not serve for `reason`.
+    """Report that the member is alive but not serving, because of `reason`.
 
-    A start may take minutes: the member replays a long log, migrates an old state, or
-    gets a lost state from another member. A supervisor that restarted it meanwhile would make it start over.
+    Startup may take minutes if the member replays a long log, migrates an old state, or fetches a lost state
+    from another member. A supervisor that restarted it meanwhile would make it start over.
     """
     if request.path == "/livez" or request.path.startswith("/livez/"):
         return text_response(HTTPStatus.OK, "ok\n")
@@ -48,7 +48,7 @@ def health_json(health: str, reason: str) -> str:
 
 
 class Cause(Enum):
-    """Why a member stops serving. The values are labels of a metric."""
+    """The reason that a member stops serving. The values are metric labels."""
 
     FULL_DISK = "full_disk"
     NO_ROOM_FOR_SNAPSHOT = "no_room_for_snapshot"
@@ -65,17 +65,17 @@ class Cause(Enum):
 
 @dataclass(slots=True)
 class UnreadyStatus:
-    """Why a member has stopped serving, and how often. It lasts as long as the process."""
+    """A process-wide record of why and how often a member has stopped serving."""
 
     cause: Cause | None = None
     """None while the member serves."""
     reason: str = ""
-    """What probes are told."""
+    """The message reported to probes."""
     steps: int = 0
-    """How often it has stopped serving."""
+    """The number of times that the member has stopped serving."""
     states_discarded: int = 0
     is_state_discarded: bool = False
-    """Whether the state was discarded to make room, and no snapshot has replaced it yet. It must not be
+    """Whether the state was discarded to free space, and no snapshot has replaced it yet. It must not be
     rebuilt from the log, which would fill the disk again."""
 
     @contextmanager
@@ -111,7 +111,7 @@ class UnreadyStatus:
         ]
 
     async def answer(self, request: Request) -> Response:
-        """Answer any request to a member that has stopped serving."""
+        """Handle any request to a member that has stopped serving."""
         if request.path != "/metrics":
             return await answer_unready(request, self.reason)
         from quorumlog_server.monitoring.metrics import as_text

@@ -1,4 +1,4 @@
-"""The settings that are addresses, and the certificates that https addresses need."""
+"""Parses the address settings, and the certificates that https addresses need."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raft import NO_NODE, InitialMember, NodeId
 from raft.internal import address_of
 
 _Parse: TypeAlias = Callable[[str, str], tuple[str, ...]]
-"""Takes the name of the setting and its text."""
+"""A function that parses URLs, given the setting's name and text."""
 
 CLIENT_OPTIONS: Final = (
     Option.path(
@@ -74,13 +74,13 @@ _SUITES: Final = {
     for exchange, prefix in _KEY_EXCHANGES.items()
     for cipher, name in _CIPHERS.items()
 }
-"""OpenSSL's name for each suite of TLS 1.2 that Go knows."""
+"""OpenSSL's name for each TLS 1.2 suite that Go supports."""
 _SUITES_OF_TLS_1_3: Final = (
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
 )
-"""Lists often have these, although neither Go nor Python lets a program choose among them."""
+"""Cipher lists often include these, although neither Go nor Python lets a program choose among them."""
 
 
 class TlsFiles(NamedTuple):
@@ -89,7 +89,7 @@ class TlsFiles(NamedTuple):
     certificate: str
     key: str
     authorities: str
-    """Only clients with a certificate from these are admitted. Empty: all clients."""
+    """The CAs that must have issued a client's certificate. If empty, all clients are admitted."""
     restrictions: Restrictions = UNRESTRICTED
 
 
@@ -105,7 +105,7 @@ class Addresses:
         *,
         is_insecure: bool,
     ) -> None:
-        """Read from `values`, which has all settings by name. `is_insecure`: allow addresses beyond loopback
+        """Read from `values`, which maps names to settings. `is_insecure` allows non-loopback addresses
         without certificates."""
         self._values = values
         self._errors = errors
@@ -120,13 +120,13 @@ class Addresses:
 
     def client_listen(self) -> tuple[str, ...]:
         urls = self._listen("listen-client-urls", self._parsed)
-        asks_clients = bool(self._values["trusted-ca-file"])
+        verifies_clients = bool(self._values["trusted-ca-file"])
         self._check_loopback(
             "listen-client-urls",
-            [url for url in urls if not (is_https(url) and asks_clients)],
+            [url for url in urls if not (is_https(url) and verifies_clients)],
             "clients need no certificate there; they do at https URLs with --trusted-ca-file",
         )
-        if self._for_clients.needs_certificate and not (asks_clients and any(map(is_https, urls))):
+        if self._for_clients.needs_certificate and not (verifies_clients and any(map(is_https, urls))):
             self._refuse(CLIENT_OPTIONS, "https in --listen-client-urls, and --trusted-ca-file")
         return urls
 
@@ -134,14 +134,14 @@ class Addresses:
         return self._advertised("advertise-client-urls", "listen-client-urls", listen, self._parsed)
 
     def metrics_listen(self) -> tuple[str, ...]:
-        """These may be beyond loopback: they give no access to data."""
+        """Return the metrics URLs. They expose no data, so they need not be on loopback."""
         return self._parsed("--listen-metrics-urls", self._values["listen-metrics-urls"])
 
     def client_tls(self, urls: Sequence[str], *, asks_clients: bool) -> TlsFiles | None:
-        """Return the files for https URLs; None if there are no such URLs.
+        """Return the files for https URLs, or None if there are none.
 
-        As in etcd, --trusted-ca-file alone makes clients show certificates. In etcd --client-cert-auth alone
-        admits clients that any authority of the system vouches for; here it is refused.
+        As in etcd, --trusted-ca-file alone requires client certificates. In etcd, --client-cert-auth alone
+        admits clients certified by any system CA; here it is an error.
         """
         values, errors = self._values, self._errors
         files = TlsFiles(
@@ -158,14 +158,14 @@ class Addresses:
         return files if secure else None
 
     def coordinator_listen(self, text: str) -> tuple[tuple[str, ...], TlsFiles | None]:
-        """Return the coordinator's URLs, and the files for those with https; None if there are no such URLs.
+        """Return the coordinator's URLs, and the TLS files if any of them uses https.
 
         Beyond loopback, clients must authenticate: with a token or with a certificate.
         """
         values, urls = self._values, self._parsed("--listen-coordinator-urls", text)
         authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
         restrictions = self._for_clients
-        if authorities != values["trusted-ca-file"]:  # these are other clients than those of the store
+        if authorities != values["trusted-ca-file"]:  # these clients differ from the store's
             restrictions = restrictions._replace(hosts=(), common_names=())
         if authorities == "none":
             authorities, restrictions = "", restrictions._replace(crl="")
@@ -191,8 +191,8 @@ class Addresses:
     def requires_certificate(
         self, store_urls: Sequence[str], coordinator_urls: Sequence[str], tls: TlsFiles | None
     ) -> bool:
-        """Return whether the store requires a certificate of a client that reaches the coordinator without
-        one. `tls` is the coordinator's."""
+        """Return whether a client can reach the coordinator without the certificate that the store would
+        require. `tls` is the coordinator's."""
         plain = [url for url in store_urls if not is_https(url)]
         if not self._values["trusted-ca-file"] or len(plain) == len(store_urls):
             return False
@@ -216,9 +216,9 @@ class Addresses:
         may_join: bool = False,
         may_succeed: bool = False,
     ) -> dict[NodeId, InitialMember]:
-        """Return the members of --initial-cluster by id. After the first start the list may be out of date,
-        and need not name this member. With `may_join`, it may also be a list of other members only. With
-        `may_succeed` too, one of those may have this member's name."""
+        """Return the members of --initial-cluster by id. After the first start, the list may be outdated and
+        need not name this member. With `may_join`, it may list only other members. With `may_succeed` too,
+        one of them may have this member's name."""
         token = self._values["initial-cluster-token"]
         text = self._values["initial-cluster"]
         urls_of: dict[str, list[str]] = {}
@@ -253,8 +253,7 @@ class Addresses:
         return members
 
     def peer_tls(self, listen: Sequence[str], *, asks_peers: bool) -> TlsFiles | None:
-        """Return the files for https between members; None if they use http. Call it after all peer URLs were
-        parsed."""
+        """Return the peer TLS files, or None if members use http. Call this after parsing all peer URLs."""
         values, errors = self._values, self._errors
         files = (values["peer-cert-file"], values["peer-key-file"], values["peer-trusted-ca-file"])
         self.check_peers_agree()
@@ -272,31 +271,30 @@ class Addresses:
         return TlsFiles(*files, self._for_peers)
 
     def check_peers_agree(self) -> None:
-        """Record an error unless all members use TLS or none does. Call it after all peer URLs were
-        parsed."""
+        """Record an error if only some members use TLS. Call this after parsing all peer URLs."""
         if self._is_peer_https == {True, False}:
             self._errors.append("some peer URLs are https and some http: either all members use TLS, or none")
 
-    # Parts ---------------------------------------------------------------------------------------------
+    # Helpers -------------------------------------------------------------------------------------------
 
     def _refuse(self, options: Iterable[Option], needed: str) -> None:
-        """Refuse restrictions that would restrict nobody."""
+        """Reject restrictions that would have no effect."""
         self._errors += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
 
-    def _parsed(self, what: str, text: str) -> tuple[str, ...]:
+    def _parsed(self, setting: str, text: str) -> tuple[str, ...]:
         """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""
         urls = []
         for part in split_list(text):
             try:
                 address = address_of(part, may_be_https=True)
             except ValueError as error:
-                self._errors.append(f"{what}: {error}")
+                self._errors.append(f"{setting}: {error}")
             else:
                 urls.append(f"{'https' if is_https(part) else 'http'}://{address}")
         return tuple(urls)
 
-    def _peer_urls(self, what: str, text: str) -> tuple[str, ...]:
-        urls = self._parsed(what, text)
+    def _peer_urls(self, setting: str, text: str) -> tuple[str, ...]:
+        urls = self._parsed(setting, text)
         self._is_peer_https.update(map(is_https, urls))
         return tuple(f"http://{address_of(url, may_be_https=True)}" for url in urls)
 
@@ -316,17 +314,17 @@ class Addresses:
                 self._errors.append(f"--{name} must be given, since --{listen_name} {url} is every address")
         return listen
 
-    def _check_loopback(self, name: str, urls: Iterable[str], why: str) -> None:
+    def _check_loopback(self, name: str, urls: Iterable[str], reason: str) -> None:
         for url in urls:
             if not self._is_insecure and not is_loopback(url):
                 self._errors.append(
-                    f"--{name} {url} is not on loopback: {why}, so whoever reaches this address could read "
-                    "and write everything (--insecure allows that)"
+                    f"--{name} {url} is not on loopback: {reason}, so whoever reaches this address could "
+                    "read and write everything (--insecure allows that)"
                 )
 
 
 def urls_of_members(members: Iterable[Iterable[str]]) -> str:
-    """Return the URLs of several members as one text, always in the same order."""
+    """Return the URLs of several members as one string, in a stable order."""
     return ", ".join(sorted("+".join(sorted(urls)) for urls in members))
 
 
@@ -365,8 +363,8 @@ def _host(url: str) -> str:
 
 
 def parse_restrictions(values: Mapping[str, str], errors: list[str]) -> tuple[Restrictions, Restrictions]:
-    """Return the restrictions for clients, and those for peers."""
-    common = _of_protocol(values, errors)
+    """Return the restrictions for clients and for peers."""
+    common = _protocol_restrictions(values, errors)
     clients = common._replace(
         crl=values["client-crl-file"],
         hosts=_names(values, "client-cert-allowed-hostname", errors),
@@ -380,7 +378,7 @@ def parse_restrictions(values: Mapping[str, str], errors: list[str]) -> tuple[Re
     return clients, peers
 
 
-def _of_protocol(values: Mapping[str, str], errors: list[str]) -> Restrictions:
+def _protocol_restrictions(values: Mapping[str, str], errors: list[str]) -> Restrictions:
     lowest = _version(values, "tls-min-version", UNRESTRICTED.min_version, errors)
     highest = _version(values, "tls-max-version", UNRESTRICTED.max_version, errors)
     suites = _names(values, "cipher-suites", errors)
@@ -404,7 +402,7 @@ def _version(values: Mapping[str, str], name: str, default: TLSVersion, errors: 
 
 
 def _names(values: Mapping[str, str], name: str, errors: list[str]) -> tuple[str, ...]:
-    """Split a list of names. Only commas separate, since a common name may have spaces."""
+    """Split a list of names. Only commas are separators, since a common name may contain spaces."""
     names = tuple(filter(None, map(str.strip, values[name].split(","))))
     if values[name] and not names:
         errors.append(f"--{name} {values[name]!r} lists nothing")

@@ -1,9 +1,9 @@
-"""Where the settings of a server come from.
+"""Collects a server's settings from flags, variables and a configuration file.
 
 A setting comes from the first of these that provides it: its flag, its environment variable
 (QUORUMLOG_DATA_DIR for --data-dir), the TOML file of --config-file (its keys are the flags without dashes),
 the default. Unlike in etcd, a file does not disable flags and variables. quorumlog_server.environment
-catches what usually goes wrong with variables.
+catches common mistakes in variables.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ SWITCH_VALUES: Final = {
     "f": "false",
     "0": "false",
 }
-"""What Go accepts for a switch, in lower case."""
+"""The boolean values that Go accepts, in lower case."""
 
 _REMOVED_VARIABLES: Final = (ENV_PREFIX + "UPGRADE_FINISHED", ENV_PREFIX + "UPGRADE_STORAGE")
-"""An unknown variable only causes a warning. But whoever sets one of these may expect to hold back a step
-that cannot be undone."""
+"""Variables whose presence is an error. Unknown variables only cause a warning, but an operator who sets one
+of these may expect it to hold back an irreversible step."""
 
 _FILE_BYTES_MAX: Final = 1024 * 1024
 """A file with every setting has a few kilobytes. A wrong path may name a backup, or an endless device."""
@@ -42,7 +42,7 @@ _FILE_BYTES_MAX: Final = 1024 * 1024
 _DEEP_KEY: Final = re.compile(
     r"""(?m)(?:^|[\[{,])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){128}"""
 )
-"""A dotted key with more parts than even a host name can have. For tomllib, its cost is quadratic."""
+"""A dotted key with more parts than even a host name can have. tomllib parses it in quadratic time."""
 
 _TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
 
@@ -55,7 +55,7 @@ class Option(NamedTuple):
     metavar: str = "TEXT"
     is_switch: bool = False
     is_verbatim: bool = False
-    """Whether every character counts: a stray space in a name, path or token makes the member a new one."""
+    """Whether every character matters: a stray space in a name, path or token means a different member."""
 
     @classmethod
     def path(cls, name: str, help: str) -> Option:
@@ -75,7 +75,7 @@ class SourcedValue(NamedTuple):
 
     text: str
     source: str
-    """The flag, variable or key that gave it."""
+    """The flag, variable or key that supplied it."""
 
 
 class Findings(NamedTuple):
@@ -88,7 +88,7 @@ class Findings(NamedTuple):
 class ConfigFile(NamedTuple):
     path: str
     source: str
-    """What messages call the file."""
+    """The file's name in messages."""
     text: str
 
     def toml(self) -> dict[str, Any]:
@@ -130,7 +130,7 @@ def _add_option(group: argparse._ArgumentGroup, option: Option) -> None:
 def collect(
     options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], errors: list[str]
 ) -> Mapping[str, str]:
-    """Return the text of each setting. Raises ConfigError if one is not text."""
+    """Return the text of each setting. Raises ConfigError if a value is not valid text."""
     file = config_file(arguments, environ, errors)
     return with_defaults(options, own_settings(options, arguments, environ, file, errors), errors)
 
@@ -166,7 +166,7 @@ def own_settings(
     file: ConfigFile | None,
     errors: list[str],
 ) -> dict[str, str]:
-    """Return the text of each setting that a flag, one of our variables or the TOML file provides."""
+    """Return the text of each setting that a flag, a QUORUMLOG_* variable or the TOML file provides."""
     from_file = _read_toml(file, options, errors) if file else {}
     errors += [
         f"{name}: this setting was removed, since new features switch on by themselves. What to do: unset it"
@@ -177,9 +177,9 @@ def own_settings(
     for option in options:
         flag = getattr(arguments, option.name.replace("-", "_"), None)
         variable = (read_variable if option.is_verbatim else plain_setting)(environ, option.env)
-        for found in (flag, variable, from_file.get(option.name)):
-            if found is not None:
-                values[option.name] = found if option.is_verbatim else plain(found)
+        for text in (flag, variable, from_file.get(option.name)):
+            if text is not None:
+                values[option.name] = text if option.is_verbatim else plain(text)
                 break
     return values
 
@@ -187,11 +187,11 @@ def own_settings(
 def with_defaults(
     options: Sequence[Option], provided: Mapping[str, str], errors: list[str]
 ) -> dict[str, str]:
-    """Return the text of each setting. Raises ConfigError if one is not text."""
+    """Return the text of each setting. Raises ConfigError if a value is not valid text."""
     values = {option.name: provided.get(option.name, option.default) for option in options}
-    unfit = [option for option, text in values.items() if not _is_text(text)]
-    if unfit:
-        errors += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in unfit]
+    invalid = [option for option, text in values.items() if not _is_text(text)]
+    if invalid:
+        errors += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in invalid]
         raise ConfigError(errors)
     return values
 
@@ -215,7 +215,7 @@ def _read_toml(file: ConfigFile, options: Sequence[Option], errors: list[str]) -
 
 
 def _quotes_hint(text: str, error: str) -> str:
-    """Return what was probably meant if the place that the error names has typographic quotes."""
+    """Return a correction hint if there are typographic quotes at the error's location."""
     place = _TOML_PLACE.search(error)
     if place is None:
         return ""
@@ -224,7 +224,7 @@ def _quotes_hint(text: str, error: str) -> str:
 
 
 def as_text(value: Any) -> str | None:
-    """Return a value of the file as one would write it on the command line."""
+    """Return a value from the file in its command-line form."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str | int):

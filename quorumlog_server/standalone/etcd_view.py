@@ -1,7 +1,7 @@
-"""What this process knows of its etcd: the members, their addresses, and whether it is full or needs a login.
+"""Tracks the state of etcd: its members, their addresses, and whether it is full or requires a login.
 
-It asks the members at the endpoints of --store, and at no other address. Some releases of etcd tell only root
-their status, and 3.5.28 also their alarms. Whether those are full is found out by a txn that never writes.
+Only the --store endpoints are queried. Some etcd releases report their status only to root, and 3.5.28 also
+restricts its alarms. For those releases, a txn that never writes detects whether etcd is full.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ logger = logging.getLogger("quorumlog.coordinator")
 
 REFRESH_INTERVAL_S: Final = 1.0
 ANSWER_S_MAX: Final = 1.0
-"""A member that takes longer counts as unreachable."""
+"""The status timeout. A member that takes longer counts as unreachable."""
 LOGIN_HELP: Final = "Check --store-user, and --store-password-file or QUORUMLOG_STORE_PASSWORD"
 NO_SPACE_ALARM: Final = "NOSPACE"
 NO_SPACE_HELP: Final = (
@@ -44,29 +44,29 @@ NO_SPACE_HELP: Final = (
     "see `quorumlog manual coordinator-on-etcd`"
 )
 SPACE_PROBE: Final = Txn((Compare("MOD", MARKER, "<", 0),), (Put(MARKER),))
-"""Its condition never holds. A full etcd refuses it all the same, because it contains a put."""
+"""A txn whose condition never holds. A full etcd still rejects it, because it contains a put."""
 
 
 class EtcdView:
     def __init__(self, name: str, etcd: Client, anonymous: Client | None = None) -> None:
-        """Start with an empty view. `name` is that of this process. `anonymous` has no credentials, and finds
-        out whether etcd requires a login. It is None if that makes no difference."""
+        """Start with an empty view. `name` is this process's name. `anonymous` is a client without
+        credentials that detects whether etcd requires a login, or None if that is irrelevant."""
         self._anonymous = anonymous
         self._name = name
         self._client = etcd
         self._members: tuple[client.Member, ...] = ()
         self.statuses: dict[str, MemberStatus] = {}
-        """The latest answers, by endpoint."""
+        """The latest responses, by endpoint."""
         self._errors: dict[str, ClientError] = {}
-        """Why the other endpoints have given none."""
+        """The errors of the endpoints that returned no status."""
         self._member_at: dict[str, int] = {}
-        """Who has last answered at each endpoint. A member may advertise another address."""
+        """The member that last responded at each endpoint. A member may advertise another address."""
         self.is_full = False
         self.requires_login = False
 
     async def run(self) -> None:
-        """Keep the view up to date. Raises ConfigError once etcd refuses the password: a new process reads it
-        again, whereas this one would only keep etcd busy with logins."""
+        """Keep the view up to date. Raises ConfigError once etcd rejects the password: a new process would
+        reread it, whereas this one would only burden etcd with logins."""
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await self.refresh()
@@ -130,15 +130,14 @@ class EtcdView:
                     yield f"http://{address_of(url, may_be_https=True)}"
 
     async def observe(self) -> Cluster:
-        """Return the current view (`coordinator.cluster.Observer`). Raises NotFound if this process may not
-        know."""
+        """Return the current view (`coordinator.cluster.Observer`). Raises NotFound if access is denied."""
         refusals = [error for error in self._errors.values() if isinstance(error, RequestRefused)]
         if refusals and not self.statuses:
             raise NotFound(f"etcd does not tell this process the state of its members: {refusals[0].message}")
         answered = {status.header.member_id: status for status in self.statuses.values()}
         term = max((status.raft_term for status in answered.values()), default=0)
         leader = max((each.leader for each in answered.values() if each.raft_term == term), default=0)
-        members = [self._described(member, leader, answered) for member in self._members]
+        members = [self._describe(member, leader, answered) for member in self._members]
         return Cluster(
             node=self._name,
             leader=next((member.name for member in members if member.role == "leader"), None),
@@ -148,7 +147,7 @@ class EtcdView:
             store="etcd",
         )
 
-    def _described(self, member: client.Member, leader: int, answered: Mapping[int, MemberStatus]) -> Member:
+    def _describe(self, member: client.Member, leader: int, answered: Mapping[int, MemberStatus]) -> Member:
         status = answered.get(member.member_id)
         errors = [
             f"{endpoint}: {error.message}"
@@ -170,10 +169,10 @@ def registry_client(client: Client) -> Client:
 
 
 async def addresses_of(client: Client, name: str) -> list[str]:
-    """Return the addresses of the instances of a service, as a member of etcd knows them. Raises OSError."""
+    """Return a service's instance addresses, from one etcd member's local state. Raises OSError."""
     start, end, read = layout_of(name)
     try:
-        found = await client.range(start, end, limit=INSTANCES_MAX, serializable=True)
+        kvs = await client.range(start, end, limit=INSTANCES_MAX, serializable=True)
     except ClientError as error:
         raise OSError(str(error)) from error
-    return read((kv.key, kv.value) for kv in found)
+    return read((kv.key, kv.value) for kv in kvs)

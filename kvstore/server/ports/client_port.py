@@ -12,7 +12,7 @@ from kvstore.server.requests.calls import AnyMethod
 
 
 class ClientPort(GrpcServer):
-    """A gRPC server that also answers HTTP requests. Calls by gRPC and as JSON share one `Gate`."""
+    """A gRPC server that also serves HTTP requests. gRPC and JSON calls share one `Gate`."""
 
     def __init__(
         self,
@@ -21,7 +21,7 @@ class ClientPort(GrpcServer):
         pages: Handler,
         credentials: Any = None,
     ) -> None:
-        """Create the servers. `pages` answers the HTTP requests that are not for the gateway."""
+        """Create the servers. `pages` handles the HTTP requests that are not for the gateway."""
         as_base64 = (settings.max_request_bytes + RECEIVE_SLACK_BYTES) * 4 // 3
         self._http = StoreHttpServer(pages, body_bytes_max=as_base64)
         super().__init__(methods, settings, http1=self._http, credentials=credentials)

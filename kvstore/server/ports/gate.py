@@ -1,4 +1,4 @@
-"""Counts the calls on a client port, by gRPC and as JSON, and drains them when the member stops."""
+"""Counts the gRPC and JSON calls on a client port, and drains them when the member stops."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from kvstore.errors import SERVER_STOPPED, Code
 from kvstore.server.requests.calls import AnyMethod, BidiMethod, Method, StreamMethod
 
 QUIET_S = 0.15
-"""A draining server closes after this much idle time. If a request races with the close, its client gets no
-answer and must assume that it may have been applied."""
+"""The idle time after which a draining server closes. If a request races with the close, its client gets no
+response and must assume that the request may have been applied."""
 
 QUIET_POLL_S = 0.01
 
 
 class Calls:
-    """Counts the calls of one method, for monitoring and for draining; `with calls:` counts one call, at the
-    cost of two additions and a clock read."""
+    """Call counters for one method, used for monitoring and draining.
+    `with calls:` counts one call, at the cost of two additions and a clock read."""
 
     __slots__ = ("ended", "failed", "kind", "last_s", "started")
 
@@ -36,9 +36,9 @@ class Calls:
         self.started = 0
         self.ended = 0
         self.failed: dict[Code, int] = {}
-        """How many of `ended` failed, by code."""
+        """The number of failed calls, by code. Included in `ended`."""
         self.last_s = -math.inf
-        """When the last call ended, by time.monotonic."""
+        """The time.monotonic() value when the last call ended."""
 
     def __enter__(self) -> None:
         self.started += 1
@@ -61,7 +61,7 @@ def counted_path(method: AnyMethod) -> str:
 
 
 class Gate:
-    """Decides whether new requests are accepted, and tells when the last one has ended."""
+    """Admits new requests until it is closed, and tracks the requests in flight."""
 
     __slots__ = ("_endless", "calls", "is_closed")
 
@@ -70,19 +70,19 @@ class Gate:
         self.calls = {
             path: Calls(method) for path, method in methods.items() if counted_path(method) == method.path
         }
-        """By `counted_path`."""
+        """Keyed by `counted_path`."""
         self._endless: set[asyncio.Timeout] = set()
 
     def close(self) -> None:
-        """Refuse requests, and end the streams that would never end."""
+        """Reject new requests, and terminate the endless streams."""
         self.is_closed = True
         for ending in self._endless:
             ending.reschedule(0)
 
     @asynccontextmanager
     async def until_closed(self) -> AsyncGenerator[None, None]:
-        """Let the block run until the gate closes. Raises ApiError then: whatever it has written, the
-        client may retry the call at another member."""
+        """Run the block until the gate closes, then raise ApiError. The client may retry the call on
+        another member, regardless of what the block wrote."""
         try:
             async with asyncio.timeout(0 if self.is_closed else None) as ending:
                 self._endless.add(ending)
@@ -100,8 +100,7 @@ class Gate:
             raise SERVER_STOPPED.error()
 
     async def wait_quiet(self, timeout_s: float) -> None:
-        """Return when no request is in flight and none has been for a while; at the latest after
-        `timeout_s`."""
+        """Wait up to `timeout_s` until no request has been in flight for `QUIET_S`."""
         end_s = time.monotonic() + timeout_s
         while (now_s := time.monotonic()) < end_s:
             if all(

@@ -1,7 +1,7 @@
 """etcd's JSON gateway: its gRPC methods as `POST /v3/...` on the client port.
 
-A request is converted to protobuf, and then takes the same path as one by gRPC. It ends when its client
-leaves, so a wait for a lock or a watch lasts as long as the connection.
+A request is converted to protobuf and then takes the same path as a gRPC request. It is cancelled when its
+client disconnects, so a lock wait or a watch lasts as long as the connection.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ ROUTES: Final = {
     for service, methods in _SERVICES.items()
     for route, method in methods.items()
 }
-"""The gRPC path of each HTTP path."""
+"""Maps each HTTP path to its gRPC path."""
 
 _STATUS: Final = {
     Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
@@ -112,10 +112,10 @@ _STATUS: Final = {
     Code.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
     Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
 }
-"""All other codes are 500."""
+"""All other codes map to 500."""
 
 PARSED_IN_LOOP_BYTES_MAX: Final = 8 << 10
-"""A larger body may take milliseconds to parse, so a thread does that."""
+"""A larger body may take milliseconds to parse, so it is parsed in a thread."""
 PART_BYTES: Final = 64 << 10
 """A large reply is converted in parts of about this size. Other tasks run between them."""
 
@@ -132,7 +132,7 @@ class JsonCall:
         self.request_bytes = b""
         self.trailers: Trailers = ()
         self.is_stream = False
-        """Whether errors take the form that they have in a stream."""
+        """Whether errors use the streaming format."""
         self.sending = ExitStack()
         """Closed once the response has been sent."""
         self._metadata = [
@@ -148,7 +148,7 @@ class JsonCall:
         return next((value for name, value in self._metadata if name == key), None)
 
     def common_name(self) -> None:
-        """Return None: as in etcd, a JSON request needs a token, whatever its certificate."""
+        """Return None: as in etcd, a JSON request needs a token, regardless of its certificate."""
 
     def metadata_under(self, prefix: str) -> list[tuple[str, str]]:
         return [(name, value) for name, value in self._metadata if name.startswith(prefix)]
@@ -187,27 +187,27 @@ class Gateway:
         return Response(whole or chunks, headers=_headers(call.trailers))
 
     async def _counted(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
-        """Yield what `_serve` does, and count the call. A late error becomes the response's last line."""
-        calls, has_begun = self._gate.calls[method.path], False
+        """Yield the chunks from `_serve`, and count the call. A late error is sent as the last line."""
+        calls, has_started = self._gate.calls[method.path], False
         with calls, call.sending:
             try:
                 async with aclosing(await self._serve(method, body, call)) as chunks:
                     async for chunk in chunks:
-                        has_begun = True
+                        has_started = True
                         yield chunk
             except (asyncio.CancelledError, GeneratorExit):
-                if call.is_stream or not has_begun:
+                if call.is_stream or not has_started:
                     calls.fail(Code.CANCELLED)
                 raise
             except ApiError as error:
                 calls.fail(error.code)
-                if not has_begun:
+                if not has_started:
                     raise
                 yield _error_body(error, in_stream=True)
 
     async def _serve(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
-        """Admit a request, and return a generator. Once the first reply is ready, that yields either the
-        whole body of the response, or b"" and then its chunks. Both raise ApiError."""
+        """Admit a request and return a generator. Once the first reply is ready, the generator yields either
+        the whole response body, or b"" followed by the chunks. Both may raise ApiError."""
         if len(body) <= PARSED_IN_LOOP_BYTES_MAX:
             requests = gateway_json.parse(body, method.request_type)
         else:
@@ -228,7 +228,7 @@ class Gateway:
         async with self._until_stop(method):
             reply = await answer(method, call)
         is_whole, pieces = len(reply) <= gateway_json.WHOLE_BYTES_MAX, _pieces(method, reply)
-        del reply  # it may be large, and the client slow
+        del reply  # it may be large, and the client may be slow
         if is_whole:
             yield b"".join(pieces)
             return
@@ -260,7 +260,7 @@ def _pieces(method: AnyMethod, reply: bytes) -> Iterator[bytes]:
 
 
 async def _parts(pieces: Iterator[bytes]) -> AsyncGenerator[bytes]:
-    """Join the pieces of a reply into parts, and let other tasks run between these."""
+    """Join the pieces of a reply into parts, and let other tasks run in between."""
     part = bytearray()
     for piece in pieces:
         if len(part) >= PART_BYTES:
@@ -277,12 +277,12 @@ def _error(error: ApiError, *, in_stream: bool = False) -> Response:
 
 
 def _error_body(error: ApiError, *, in_stream: bool) -> bytes:
-    """Return an error with the fields of etcd 3.5. In a stream it also has `code`, as from 3.6 on."""
+    """Serialize an error with etcd 3.5's fields. In a stream it also has `code`, as in 3.6 and later."""
     fields: dict[str, Any] = {"code": error.code, "message": error.message}
     if in_stream:
         status = _status_of(error)
-        older = {"grpc_code": error.code, "http_code": status, "http_status": status.phrase}
-        fields = {"error": older | fields}
+        legacy = {"grpc_code": error.code, "http_code": status, "http_status": status.phrase}
+        fields = {"error": legacy | fields}
     else:
         fields = {"error": error.message} | fields
     return json.dumps(fields, separators=(",", ":")).encode() + b"\n"

@@ -1,9 +1,9 @@
-"""Parses the JSON gateway's requests and formats its replies, by protobuf's JSON mapping.
+"""Parses the JSON gateway's requests and formats its replies, using protobuf's JSON mapping.
 
-Parsing precedes authentication, so no body may cost much more than a put of the same size. Protobuf's own
-`ParseDict` does not meet that: it is slow for each field, and its errors copy a wrong value at each level of
-nesting. It also decodes any text as base64, and if it is told to ignore unknown fields, it ignores a misspelt
-operator of a comparison too.
+Parsing precedes authentication, so no body may cost much more than a put of the same size. That rules out
+protobuf's `ParseDict`: its per-field cost is high, and its errors copy an invalid value at each nesting
+level. It also decodes any text as base64, and when it ignores unknown fields, it also ignores a misspelt
+comparison operator.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from orjson import dumps
 from kvstore.errors import ApiError, Code
 
 ITEMS_MAX: Final = 50_000
-"""The most objects, lists and fields in a body. It bounds the time and the memory that parsing takes."""
+"""The maximum number of objects, lists and fields in a body. Bounds the time and memory spent parsing."""
 DEPTH_MAX: Final = 100
-"""The deepest nesting of messages, as in protobuf's own parsers."""
+"""The maximum nesting depth of messages, as in protobuf's own parsers."""
 NUMBER_CHARACTERS_MAX: Final = 40
-"""The longest number: twice what 64 bits need. Conversion takes time quadratic in the length."""
+"""The maximum length of a number: twice what 64 bits need. Conversion takes time quadratic in the length."""
 REASON_CHARACTERS_MAX: Final = 200
 
 _DECODER: Final = json.JSONDecoder(parse_int=str.encode, parse_float=str.encode)
@@ -49,7 +49,7 @@ class _Field(NamedTuple):
 
 
 def parse(body: bytes, request_type: type[Message]) -> list[bytes]:
-    """Return the serialized requests in a body, which has any number of JSON objects. Raises ApiError."""
+    """Return the serialized requests in a body, which holds any number of JSON objects. Raises ApiError."""
     descriptor = request_type.DESCRIPTOR
     try:
         if sum(map(body.count, b"{[,")) > ITEMS_MAX:
@@ -86,29 +86,29 @@ def _arguments(value: object, descriptor: Any, depth: int) -> dict[str, Any]:
     fields = _fields_of(descriptor)
     arguments: dict[str, Any] = {}
     chosen: dict[str, str] = {}
-    for key, given in value.items():
-        if given is None or key not in fields:
+    for key, field_value in value.items():
+        if field_value is None or key not in fields:
             continue
         name, oneof, is_repeated, message_type, convert = fields[key]
         if oneof is not None and chosen.setdefault(oneof, name) != name:
             raise ValueError(f"{chosen[oneof]} and {name} exclude each other")
-        if is_repeated and not isinstance(given, list):
+        if is_repeated and not isinstance(field_value, list):
             raise ValueError(f"{name} must be a list")
         if message_type is None:
             try:
-                arguments[name] = [*map(convert, given)] if is_repeated else convert(given)
+                arguments[name] = [*map(convert, field_value)] if is_repeated else convert(field_value)
             except TypeError as expected:
                 raise ValueError(f"{name} must be {expected}") from None
         elif is_repeated:
-            arguments[name] = [_arguments(item, message_type, depth + 1) for item in given]
+            arguments[name] = [_arguments(item, message_type, depth + 1) for item in field_value]
         else:
-            arguments[name] = _arguments(given, message_type, depth + 1)
+            arguments[name] = _arguments(field_value, message_type, depth + 1)
     return arguments
 
 
 @cache
 def _fields_of(descriptor: Any) -> Mapping[str, _Field]:
-    """Return the fields of a message, by each of their names."""
+    """Return the fields of a message, keyed by both snake_case and camelCase name."""
     return {
         key: _Field(
             field.name,
@@ -123,7 +123,7 @@ def _fields_of(descriptor: Any) -> Mapping[str, _Field]:
 
 
 def _converter_of(field: Any) -> Callable[[Any], object]:
-    """Return a function that converts a scalar, or raises a TypeError that says what it expects."""
+    """Return a function that converts a scalar, or raises a TypeError that names the expected type."""
     match field.type:
         case FieldDescriptor.TYPE_BYTES:
             return _bytes
@@ -139,8 +139,8 @@ def _converter_of(field: Any) -> Callable[[Any], object]:
 
 def _bytes(value: object) -> bytes:
     if isinstance(value, str) and value.isascii():
-        text = value.encode().translate(_FROM_URL_SAFE, b"\r\n")  # the command `base64` wraps long lines
-        if not text.endswith(b"="):  # padding is optional from etcd 3.6 on
+        text = value.encode().translate(_FROM_URL_SAFE, b"\r\n")  # the `base64` command wraps long lines
+        if not text.endswith(b"="):  # padding is optional since etcd 3.6
             text += b"=" * (-len(text) % 4)
         if len(text) % 4 == 0 and not text.endswith(b"==="):
             with suppress(ValueError):
@@ -170,7 +170,7 @@ def _enum(numbers: Mapping[str, int], value: object) -> int:
 
 
 def _integer(value: object) -> int:
-    """Accept a number with or without quotes, also in forms like 5.0 and 1e3."""
+    """Accept a number with or without quotes, including forms like 5.0 and 1e3."""
     if isinstance(value, bytes | str) and len(value) <= NUMBER_CHARACTERS_MAX:
         try:
             return int(value)
@@ -182,37 +182,37 @@ def _integer(value: object) -> int:
 
 
 def pieces(message: Message, size_bytes: int) -> Iterator[bytes]:
-    """Yield a message of this serialized size as JSON, in pieces that are quick to make. A small one is a
+    """Yield a message of `size_bytes` as JSON, in pieces that are cheap to build. A small message is a
     single piece."""
     if size_bytes <= WHOLE_BYTES_MAX:
         yield dumps(_plain(message))
         return
-    before = b"{"
+    separator = b"{"
     for field, value in message.ListFields():
         name, convert = _converter(field)
-        yield b'%b"%b":' % (before, name.encode())
+        yield b'%b"%b":' % (separator, name.encode())
         if field.message_type is None:
             yield dumps(convert(value))
         elif isinstance(value, Message):
             yield from pieces(value, value.ByteSize())
         else:
             yield from _array_pieces(value)
-        before = b","
+        separator = b","
     yield b"}"
 
 
 def _array_pieces(messages: Iterable[Message]) -> Iterator[bytes]:
-    """Like `pieces`, for at least one message."""
-    before = b"["
+    """Like `pieces`, for a non-empty list of messages."""
+    separator = b"["
     for message in messages:
-        yield before
+        yield separator
         yield from pieces(message, message.ByteSize())
-        before = b","
+        separator = b","
     yield b"]"
 
 
 def _plain(message: Message) -> dict[str, object]:
-    """Like protobuf's `MessageToDict`, which works out anew for each value how to convert it."""
+    """Like protobuf's `MessageToDict`, but caches the converter of each field."""
     plain = {}
     for field, value in message.ListFields():
         name, convert = _converter(field)

@@ -1,5 +1,5 @@
-"""Listens for clients and serves methods by gRPC, with ngrpc. Methods are bound by path, with bytes in and
-out, without generated stubs."""
+"""Serves methods over gRPC, using ngrpc. Methods are bound by path and take and return bytes, so no generated
+stubs are needed."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 RECEIVE_SLACK_BYTES = 512 * 1024
-"""Accepted above max_request_bytes (as in etcd). So the API refuses a request that is slightly too large,
-with etcd's message, and gRPC only a much larger one."""
+"""Bytes accepted beyond max_request_bytes, as in etcd. A slightly oversized request is rejected by the API,
+with etcd's message; only a much larger one is rejected by gRPC."""
 
 CLOSE_GRACE_S = 0.2
 """The grace period for sending responses that are ready when the server closes."""
 
 _NEVER_MS: Final = 2**31 - 1
-"""What gRPC's channel arguments take for infinity."""
+"""The value that means infinity in gRPC's channel arguments."""
 
 _STATUS = {code.value[0]: code for code in ngrpc.StatusCode}
 _OVERLOADED: Final = TOO_MANY_REQUESTS.message, error_trailers(TOO_MANY_REQUESTS.error())
@@ -59,21 +59,21 @@ SERVICE_UNKNOWN: Final = b"\x08\x03"
 class GrpcServerSettings:
     max_request_bytes: int = 1536 * 1024
     max_concurrent_streams: int = 100_000
-    """Per connection. Some clients open a stream for each key that they watch. When they have as many as are
-    allowed, their puts wait, too."""
+    """The limit per connection. Some clients open a stream for each watched key, and once they reach the
+    limit, their puts block too."""
     handshake_timeout_s: float = 5.0
     """The timeout for a new connection that sends nothing, or something other than HTTP/2."""
     ping_interval_min_s: float = 5.0
-    """How often clients may ping without being disconnected (etcd's --grpc-keepalive-min-time)."""
+    """The minimum interval between client pings (etcd's --grpc-keepalive-min-time)."""
     keepalive_interval_s: float = 7200.0
     keepalive_timeout_s: float = 20.0
-    """If either is 0, clients get no pings."""
+    """If this or the interval is 0, clients are not pinged."""
     stalled_write_s: float = 60.0
-    """A stream ends if its client reads nothing for this long, since it pins the data that it is sending."""
+    """A stream is aborted if its client reads nothing for this long, because it pins the unsent data."""
     spare_descriptors: int = 0
-    """Descriptors that connections leave to the rest of the process; 0: ngrpc's default."""
+    """File descriptors reserved for the rest of the process; 0 selects ngrpc's default."""
     max_metadata_bytes: int = 128 * 1024
-    """The limit for the metadata of a request. Proxies, meshes and tracing add kilobytes."""
+    """The size limit for request metadata. Proxies, meshes and tracing add kilobytes."""
 
     def options(self) -> list[tuple[str, int]]:
         """Return grpcio's channel arguments."""
@@ -86,7 +86,7 @@ class GrpcServerSettings:
             # Otherwise a second process could start on the same port and get half of the connections.
             ("grpc.so_reuseport", 0),
             ("grpc.server_handshake_timeout_ms", int(self.handshake_timeout_s * 1000)),
-            # grpcio's own limits (5 minutes, two strikes) end idle watches: clients ping every 6 s.
+            # grpcio's defaults (5 minutes, two strikes) break idle watches: clients ping every 6 s.
             ("grpc.http2.min_ping_interval_without_data_ms", int(self.ping_interval_min_s * 1000)),
             ("grpc.http2.max_ping_strikes", 0),
             ("grpc.keepalive_permit_without_calls", 1),
@@ -114,7 +114,7 @@ class GrpcCall:
         self.request_bytes = request_bytes
         self._context = context
         self._metadata: Any = None
-        """Cached, since grpcio rebuilds it at every access."""
+        """Cached, since grpcio rebuilds it on every access."""
         self._when_sent: list[Callable[[], None]] = []
 
     def time_left_s(self) -> float | None:
@@ -138,7 +138,7 @@ class GrpcCall:
 
     @property
     def write_nowait(self) -> Callable[[bytes], bool]:
-        """For a stream: the function that sends a reply if that needs no wait, and returns whether it did."""
+        """A function that sends a stream reply if that needs no waiting, and returns whether it did."""
         return getattr(self._context, "write_nowait", lambda _: False)  # grpcio has none
 
     def when_sent(self, callback: Callable[[], None]) -> None:
@@ -147,7 +147,7 @@ class GrpcCall:
         self._when_sent.append(callback)
 
     def release_reply(self) -> None:
-        """Report that the reply was sent, or discarded."""
+        """Report that the reply was sent or discarded."""
         while self._when_sent:
             self._when_sent.pop()()
 
@@ -207,7 +207,7 @@ def _common_name(auth_context: Mapping[str, Sequence[bytes]]) -> str | None:
 
 
 class GrpcServer:
-    """Serves `methods` on one address. start() once, stop() once."""
+    """Serves `methods` on one address. Call start() and stop() once each."""
 
     def __init__(
         self,
@@ -217,8 +217,8 @@ class GrpcServer:
         http1: Callable[[], asyncio.Protocol] | None = None,
         credentials: Any = None,
     ) -> None:
-        """Create the server, without listening. `http1` makes the protocol for a connection of HTTP/1.1.
-        `credentials`: ngrpc.server_credentials, for TLS."""
+        """Create the server without listening. `http1` is the protocol factory for HTTP/1.1 connections.
+        `credentials`, from ngrpc.server_credentials, enables TLS."""
         self._settings = settings or GrpcServerSettings()
         self._http1 = http1
         self._credentials = credentials
@@ -253,20 +253,20 @@ class GrpcServer:
 
     @property
     def traffic_bytes(self) -> tuple[int, int] | None:
-        """The bytes received and sent since the start; None with grpcio, which does not count them."""
+        """The bytes received and sent since startup; None with grpcio, which does not count them."""
         if self._server is None or ngrpc.WHY_GRPCIO is not None:
             return None
         received, sent = self._server.traffic
         return received, sent
 
     def refuse(self) -> None:
-        """From now on, refuse each new request with "server stopped": the request is certainly not
-        applied, and another member can take it."""
+        """Reject new requests with "server stopped". They are guaranteed not to be applied, so they can be
+        retried on another member."""
         self.gate.close()
 
     async def stop(self, grace_s: float = 1.0) -> None:
-        """Refuse new requests, and give those in flight and their clients `grace_s` to finish and move
-        elsewhere."""
+        """Reject new requests, and allow `grace_s` for in-flight requests to finish and for their clients to
+        fail over."""
         if self._server is None:
             return
         server, self._server = self._server, None
@@ -276,7 +276,7 @@ class GrpcServer:
 
 
 class Handlers(ngrpc.GenericRpcHandler):
-    """Finds the handler for a path. All are made beforehand, since grpcio asks at each call."""
+    """Looks up the handler for a path. Handlers are prebuilt, since grpcio looks one up on every call."""
 
     def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, stalled_write_s: float) -> None:
         self._by_path = {
@@ -330,12 +330,12 @@ def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
     handler = ngrpc.unary_unary_rpc_method_handler(behaviour)
     if method.fast_path is None or ngrpc.WHY_GRPCIO is not None:
         return handler
-    take = method.fast_path
+    fast_path = method.fast_path
 
     def direct(request: bytes, call: DirectCall) -> bool:
         if gate.is_closed:
             return False
-        if take(request, GrpcDirectCall(call, calls)):
+        if fast_path(request, GrpcDirectCall(call, calls)):
             return True
         calls.started -= 1
         return False
@@ -375,7 +375,7 @@ def _bidi(method: BidiMethod, calls: Calls, gate: Gate, stalled_write_s: float) 
 async def _write_all(
     replies: AsyncGenerator[bytes, None], call: GrpcCall, context: Any, stalled_write_s: float
 ) -> None:
-    """Send a stream. The next reply is made when this one is written: a slow client slows only itself."""
+    """Send a stream. Each reply is built after the previous write, so a slow client slows only itself."""
     write_nowait = call.write_nowait
     async with aclosing(replies):
         async for reply in replies:
@@ -386,7 +386,7 @@ async def _write_all(
 
 @asynccontextmanager
 async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[None, None]:
-    """Count a call whose answer is a stream, and send the client any error that the block raises."""
+    """Count a streaming call, and send the client any error that the block raises."""
     with calls:
         try:
             gate.admit()
@@ -404,19 +404,19 @@ async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[N
 
 
 def _code_of_cancelled(context: Any) -> Code:
-    """Return the status of a call whose handler is cancelled."""
+    """Return the status of a call whose handler was cancelled."""
     return Code.DEADLINE_EXCEEDED if context.time_remaining() == 0 else Code.CANCELLED
 
 
 async def _abort(context: Any, failure: ApiError) -> None:
-    """End a call with `failure`, which must have no traceback: that would keep the frames where it was raised
-    alive, with everything that they had read. One of them refers to `failure`, so only the garbage collector
-    would free them."""
+    """End a call with `failure`, which must have no traceback. A traceback would keep the raising frames
+    alive, along with all the data they read. One of those frames refers to `failure`, so only the garbage
+    collector could free them."""
     await context.abort(_STATUS[failure.code], failure.message, error_trailers(failure))
 
 
 def _unimplemented(path: str) -> Any:
-    """Refuse before the first message: a stream may never send one."""
+    """Return a handler that rejects a call before its first message, since a stream may never send one."""
 
     async def behaviour(requests: AsyncIterator[bytes], context: Any) -> None:
         await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, why_unimplemented(path))
@@ -425,8 +425,8 @@ def _unimplemented(path: str) -> Any:
 
 
 def health_handlers(gate: Gate) -> dict[str, Any]:
-    """Return the handlers of grpc.health.v1 by path. They report on the server as a whole: the service "",
-    whose request is empty."""
+    """Return the grpc.health.v1 handlers by path. They report only on the server as a whole, which is the
+    service "" and has an empty request."""
 
     async def check(request: bytes, context: Any) -> bytes:
         if request:
@@ -434,7 +434,7 @@ def health_handlers(gate: Gate) -> dict[str, Any]:
         return NOT_SERVING if gate.is_closed else SERVING
 
     async def watch(request: bytes, context: Any) -> None:
-        """Send the status and each change of it. End when the server stops."""
+        """Send the status and each status change, until the server stops."""
         if not gate.is_closed:
             await context.write(SERVICE_UNKNOWN if request else SERVING)
         with suppress(ApiError):

@@ -21,8 +21,8 @@ class StoreHttpServer(HttpServer[Request]):
         self.answer = answer
         settings = HttpSettings(
             body_bytes_max=body_bytes_max,
-            requires_host=False,  # the health checks of load balancers send none
-            cancels_on_disconnect=True,  # that ends a watch, or the wait for a lock
+            requires_host=False,  # load balancer health checks send no Host header
+            cancels_on_disconnect=True,  # cancels a watch or a lock wait
             headers=(("X-Content-Type-Options", "nosniff"),),
         )
         super().__init__(lambda _: self._handle, settings, request_type=Request, answer_error=_answer_error)

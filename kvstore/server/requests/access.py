@@ -1,20 +1,19 @@
-"""Authenticates and authorizes callers. guards.py does so for every call, by the rules in access_rules.py.
+"""Authenticates and authorizes callers. guards.py applies the rules in access_rules.py to every call.
 
-The member that receives a call checks it against its own state, which may lag behind the log. Still, a change
-of users or roles that has been acknowledged applies to every later write and linearizable read, on every
-member:
+The member that receives a call checks it against its local state, which may lag behind the log. Even so, an
+acknowledged change to users or roles applies to every later write and linearizable read, on every member:
 
     a write     is checked optimistically: its command is skipped if users or roles have changed by the time
-                it is applied. Then, or if `check_optimistically` declines, it waits at the read barrier
-                and is checked after that
-    a read      is checked before it runs, and again before each response if users or roles have changed. So
-                it is checked against a state at least as new as the data that it returns
-    a refusal   is reconsidered after a read barrier, since the permission may just have been granted
+                it is applied. In that case, or if `check_optimistically` declines, the write waits at the
+                read barrier and is checked afterwards
+    a read      is checked before it runs, and again before each response if users or roles have changed, so
+                it is checked against a state at least as new as the data it returns
+    a denial    is rechecked after a read barrier, since the permission may just have been granted
 
-Serializable reads, the status, watches and renewals of leases are allowed by this member's state alone. A
-revocation reaches them when this member applies it, which even the leader may do after its acknowledgement.
+Serializable reads, status requests, watches and lease renewals are authorized from local state alone. A
+revocation affects them once this member applies it, which even the leader may do after acknowledging it.
 
-ADR 0035 has the safety argument, and the one case in which a member does not know yet that it must check.
+ADR 0035 has the safety argument, and the one case in which a member is unaware that checks are required.
 """
 
 from __future__ import annotations
@@ -41,22 +40,22 @@ from kvstore.slices import Sliced
 from kvstore.store import Store
 from raft import RaftError
 
-TOKEN_KEY: Final = "token"  # noqa: S105 # the name of the metadata
+TOKEN_KEY: Final = "token"  # noqa: S105 # a metadata key
 
 CATCH_UP_S: Final = 1.0
-"""How long a member tries to catch up before it judges by its own state. Without a majority, an operator must
-still be able to log in and ask for the status."""
+"""How long a member tries to catch up before falling back to its local state. Without a majority, an operator
+must still be able to log in and query the status."""
 
 _EMPTY_RANGE: Final = b"\0", b"\0"
 
 
 class OptimisticCall:
-    """A `Call` that was allowed by users and roles that may be outdated."""
+    """A `Call` that was authorized against possibly stale users and roles."""
 
     def __init__(self, call: Call, precondition: Precondition) -> None:
         self._call = call
         self.precondition: Precondition | None = precondition
-        """None once a write of the call has confirmed it."""
+        """None once one of the call's writes has confirmed the precondition."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._call, name)
@@ -84,8 +83,8 @@ class Access:
 
     @property
     def is_open(self) -> bool:
-        """Whether writes need no check. It is not enough that this member's state has authentication
-        disabled: after a start, that state may be from before it was enabled."""
+        """Whether writes need no check. It is not enough that authentication is disabled in the local state:
+        after a restart, that state may predate the command that enabled it."""
         return self.has_caught_up and not self._store.auth.is_enabled
 
     @property
@@ -98,11 +97,11 @@ class Access:
         )
 
     async def check_optimistically(self, call: Call, required: Required) -> Precondition | None:
-        """Return the precondition under which this member's state allows a write; None if it does not, or if
-        a CHECKED command cannot confirm that. The caller must have been authenticated. Raises ApiError."""
+        """Return the precondition under which the local state allows a write, or None if it does not or a
+        CHECKED command cannot verify it. The caller must already be authenticated. Raises ApiError."""
         if not (required.is_write and self.is_optimistic) or required.root:
             return None
-        if call.metadata(ACK_KEY) is not None:  # it is acknowledged before it could be skipped
+        if call.metadata(ACK_KEY) is not None:  # the write is acknowledged before it could be skipped
             return None
         revision, permissions = self._store.auth.revision, self.permissions(call, may_have_expired=True)
         if permissions.is_root:
@@ -117,7 +116,7 @@ class Access:
         if not lease_ids:
             return Precondition(revision)
         [lease_id] = lease_ids
-        # If the lease has no keys yet, concurrent writes are most likely to attach some near this one's.
+        # If the lease has no keys yet, concurrent writes will most likely attach keys near this write's key.
         keys = await self._store.read(partial(_bounds_of, lease_id)) or next(iter(required.writes), None)
         allowed = _EMPTY_RANGE if keys is None else permissions.writable.range_around(keys)
         return None if allowed is None else Precondition(revision, lease_id, *allowed)
@@ -125,7 +124,7 @@ class Access:
     def user(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> str:
         """Return the name of the caller, from its token or else its client certificate. Raises ApiError.
 
-        `may_have_expired`: accept an expired token, as for a call that has passed a check before.
+        `may_have_expired` accepts an expired token, for a call that already passed a check.
         """
         auth = self._store.auth
         if (token := token_of(call)) is not None:
@@ -138,11 +137,11 @@ class Access:
         return name
 
     def describe_caller(self, call: Call) -> str:
-        """Name the caller of an admitted call, for the log. Raises ApiError."""
+        """Describe the caller of an admitted call, for logging. Raises ApiError."""
         return repr(self.user(call, may_have_expired=True)) if self._store.auth.is_enabled else "a client"
 
     def permissions(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> Permissions:
-        """Return what the caller may do now: everything, if authentication is disabled. Raises ApiError."""
+        """Return the caller's permissions, or root's if authentication is disabled. Raises ApiError."""
         auth = self._store.auth
         if not auth.is_enabled:
             return ROOT_PERMISSIONS
@@ -167,14 +166,14 @@ class Access:
         )
 
     def allows_key(self, permissions: Permissions, key: bytes, *, is_write: bool) -> bool:
-        """Return whether `permissions` allow a plain get or put: `allows`, without building a rule."""
+        """Like `allows` for a plain get or put, but without building a rule."""
         allowed = permissions.writable if is_write else permissions.readable
         return permissions.is_root or (
             allowed.covers(Span(key, None)) and not key.startswith(self._reserved.prefixes)
         )
 
     async def authorize(self, call: Call, required: Required, *, may_have_expired: bool = False) -> None:
-        """Return if the caller meets `required`. Raises ApiError."""
+        """Raise ApiError unless the caller meets `required`."""
         if required.is_write:
             await self._before_write(call)
         else:
@@ -186,8 +185,8 @@ class Access:
     async def authorize_unary(
         self, call: Call, required: Required, *, may_have_expired: bool = False
     ) -> None:
-        """Like `authorize`. But if the caller requires a leader, only a member that has the latest users and
-        roles refuses it. Any other is unavailable, so that the caller tries the next."""
+        """Like `authorize`, but if the caller requires a leader, only a member with the latest users and
+        roles denies access. Other members report that they are unavailable, so that the caller fails over."""
         if required.is_write or call.metadata("hasleader") != "true":
             return await self.authorize(call, required, may_have_expired=may_have_expired)
         with suppress(ApiError):
@@ -205,7 +204,7 @@ class Access:
         return False
 
     async def check(self, call: Call, required: Required, *, may_have_expired: bool = False) -> None:
-        """Like `authorize`, by this member's state alone."""
+        """Like `authorize`, but use only the local state."""
         permissions = self.permissions(call, may_have_expired=may_have_expired)
         if permissions.is_root:
             return
@@ -230,7 +229,7 @@ def token_of(call: Call | DirectCall) -> str | None:
 
 
 def reconnect_error(error: ApiError) -> ApiError:
-    """Return the error that ends an open stream whose caller has failed a check.
+    """Return the error that ends an open stream whose caller failed a check.
 
     If a new login may help, the code is UNAVAILABLE. Only then does etcd's Go client log in and resume.
     """
@@ -245,14 +244,14 @@ def _bounds_of(lease_id: int, view: View) -> Sliced[Span | None]:
 
 
 def _has_keys_of(allowed: KeySet, lease_ids: set[int], view: View) -> Sliced[bool]:
-    """Return whether `allowed` has all keys of these leases."""
+    """Return whether `allowed` covers all keys attached to these leases."""
     for lease_id in lease_ids:
         bounds = leases.bounds_of(view, lease_id)
         if bounds is None or allowed.covers(bounds):  # the usual case, which needs no scan
             continue
-        for passed, key in enumerate((yield from leases.keys_of(view, lease_id)), 1):
+        for checked, key in enumerate((yield from leases.keys_of(view, lease_id)), 1):
             if not allowed.covers(Span(key, None)):
                 return False
-            if passed % leases.KEYS_AT_ONCE == 0:
+            if checked % leases.KEYS_AT_ONCE == 0:
                 yield
     return True

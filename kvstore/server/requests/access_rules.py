@@ -1,7 +1,7 @@
 """The permissions that each method requires while authentication is enabled. services/guards.py enforces
 them.
 
-Every method that is served must have a rule here: without one, the server does not start.
+Every served method must have a rule here, or the server does not start.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from kvstore.pb.lock_pb2 import LockRequest, UnlockRequest
 
 
 class Required(NamedTuple):
-    """What a request requires besides a valid user. The root role meets every requirement."""
+    """The permissions that a request needs, besides a valid user. The root role meets every requirement."""
 
     is_write: bool = False
-    """Whether the request changes anything. Then it cannot be checked again afterwards. Unless it requires
-    `root`, its handler must neither change nor reveal anything before `ApiContext.propose` has confirmed the
-    check, and is run again if that fails."""
+    """Whether the request changes anything, and so cannot be rechecked afterwards. Unless it requires `root`,
+    its handler must neither change nor reveal anything until `ApiContext.propose` confirms the check. If the
+    confirmation fails, the handler runs again."""
     root: bool = False
     reads: Sequence[Span] = ()
     """Keys that the user must be allowed to read. They may not include reserved keys."""
     scans: Sequence[Span] = ()
-    """The same, for operations that skip the reserved keys."""
+    """Like `reads`, for operations that skip the reserved keys."""
     writes: Sequence[Span] = ()
     read_leases: Sequence[int] = ()
-    """Leases all of whose keys the user must be allowed to read."""
+    """Leases whose keys must all be readable by the user."""
     written_leases: Sequence[int] = ()
 
 
@@ -68,7 +68,7 @@ def _txn(request: pb.TxnRequest) -> Required:
         reads += (request_span(compare.key, compare.range_end) for compare in txn.compare)
         for op in (*txn.success, *txn.failure):
             match op.WhichOneof("request"):
-                case "request_range":  # it skips no keys: every member may execute it, but one knows the user
+                case "request_range":  # skips no keys: any member may execute it, but only one knows the user
                     reads.append(request_span(op.request_range.key, op.request_range.range_end))
                 case "request_put":
                     changes.append(put_rule(op.request_put))
@@ -90,8 +90,7 @@ def _revoke(request: pb.LeaseRevokeRequest) -> Required:
 
 
 def _keep_alive(request: pb.LeaseKeepAliveRequest) -> Required:
-    """Return the requirements of a renewal. It changes no key, so it is checked against this member's local
-    state."""
+    """Return the requirements of a renewal. It changes no key, so it is checked against local state."""
     return Required(written_leases=[request.ID])
 
 
@@ -138,7 +137,7 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
         "Txn": _txn,
         "Compact": ROOT_WRITE,
     },
-    "etcdserverpb.Watch": {"Watch": USER_READ},  # watch.py checks the keys, and refuses only that one watch
+    "etcdserverpb.Watch": {"Watch": USER_READ},  # watch.py checks the keys, and rejects watches individually
     "etcdserverpb.Lease": {
         "LeaseGrant": USER_WRITE,
         "LeaseRevoke": _revoke,
@@ -183,7 +182,7 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
         "UserGrantRole": ROOT_WRITE,
         "UserRevokeRole": ROOT_WRITE,
         "RoleAdd": ROOT_WRITE,
-        "RoleGet": USER_READ,  # and likewise the roles of other users
+        "RoleGet": USER_READ,  # likewise for the roles of other users
         "RoleList": ROOT_READ,
         "RoleDelete": ROOT_WRITE,
         "RoleGrantPermission": ROOT_WRITE,
@@ -209,12 +208,12 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
 RULES: Final = {
     f"/{service}/{method}": rule for service, methods in _SERVICES.items() for method, rule in methods.items()
 }
-"""By gRPC path: what every request requires, or a function of the request, or None if anybody may call."""
+"""Maps each gRPC path to fixed requirements, a function of the request, or None for a public method."""
 
 LEASE_RENEWAL: Final = "lease-renewal"
 ANONYMOUS: Final = {
     LEASE_RENEWAL: "/etcdserverpb.Lease/LeaseKeepAlive",
     "member-list": "/etcdserverpb.Cluster/MemberList",
 }
-"""The methods that an operator can open to everybody, by their names in the setting. etcd did not check them
-before 3.5.28, and some clients rely on that."""
+"""The methods that an operator can open to anonymous callers, by their names in the setting. etcd did not
+check them before 3.5.28, and some clients rely on that."""

@@ -1,7 +1,7 @@
-"""The semi-sync acknowledgements that one write asks for in its metadata, and the trailers that report them.
+"""Parses the semi-sync options in a write's metadata, and builds the trailers that report the outcome.
 
-Anything that is not understood is refused before the write happens. MongoDB once took an unknown write
-concern for a weaker one, silently (Jepsen 4.2.6).
+Unrecognized options are rejected before the write is made. MongoDB once silently treated an unknown write
+concern as a weaker one (Jepsen 4.2.6).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raft import AckedResult, AckRequest, AckRequirement, AckStage, AckState, Le
 from raft.internal import ACK_REPLICAS_MAX, TIMEOUT_MS_MAX, AckView, unsatisfiable_reasons
 
 ACK_KEY: Final = "x-ack"
-"""Its only value is `leader`."""
+"""The key that selects leader-only acknowledgement. Its only valid value is `leader`."""
 REPLICAS_KEY: Final = "x-ack-replicas"
 STAGE_KEY: Final = "x-ack-stage"
 TIMEOUT_KEY: Final = "x-ack-timeout-ms"
@@ -41,73 +41,71 @@ TERM_TRAILER: Final = "quorumlog-ack-term"
 INDEX_TRAILER: Final = "quorumlog-ack-index"
 
 OFF: Final = "off"
-"""The name of the state while no policy is on."""
+"""The state name while no policy is enabled."""
 
 _KEYS: Final = (ACK_KEY, REPLICAS_KEY, STAGE_KEY, TIMEOUT_KEY)
 _KEY_CHARS_SHOWN: Final = 40
 
 
 class AckOptions(NamedTuple):
-    """What a request asks for."""
+    """The acknowledgement options of a request."""
 
     request: AckRequest
     is_leader: bool
-    """Weaker than a majority: the leader's disk is enough."""
+    """Whether the leader's disk alone is enough, which is weaker than a majority."""
 
 
 def parse_ack_options(pairs: Sequence[tuple[str, str | bytes]]) -> AckOptions | None:
-    """Return what metadata under `ACK_KEY` asks for; None if none of it is about acknowledgements. Raises
-    ApiError."""
-    found: dict[str, str] = {}
+    """Parse the metadata under `ACK_KEY`. Return None if it has no ack options. Raises ApiError."""
+    options: dict[str, str] = {}
     for key, value in pairs:
         if key != ACK_KEY and not key.startswith(ACK_KEY + "-"):
             continue
         if key not in _KEYS:
-            raise _bad(f"metadata {key[:_KEY_CHARS_SHOWN]} is unknown; use {', '.join(_KEYS)}")
-        if key in found or not isinstance(value, str):
-            raise _bad(f"metadata {key} is given twice, or as bytes")
-        found[key] = value
-    if not found:
+            raise _invalid(f"metadata {key[:_KEY_CHARS_SHOWN]} is unknown; use {', '.join(_KEYS)}")
+        if key in options or not isinstance(value, str):
+            raise _invalid(f"metadata {key} is given twice, or as bytes")
+        options[key] = value
+    if not options:
         return None
-    if ACK_KEY in found:
-        if found[ACK_KEY] != "leader" or len(found) > 1:
-            raise _bad(f"metadata {ACK_KEY} must be leader, and excludes other {ACK_KEY}-* metadata")
+    if ACK_KEY in options:
+        if options[ACK_KEY] != "leader" or len(options) > 1:
+            raise _invalid(f"metadata {ACK_KEY} must be leader, and excludes other {ACK_KEY}-* metadata")
         return AckOptions(AckRequest(), True)
-    stage = found.get(STAGE_KEY)
-    if stage is not None and stage not in [known.value for known in AckStage]:
-        raise _bad(f"metadata {STAGE_KEY} must be persisted or applied")
+    stage = options.get(STAGE_KEY)
+    if stage is not None and stage not in [each.value for each in AckStage]:
+        raise _invalid(f"metadata {STAGE_KEY} must be persisted or applied")
     return AckOptions(
         AckRequest(
-            replicas=_number(found, REPLICAS_KEY, 0, ACK_REPLICAS_MAX) or 0,
+            replicas=_number(options, REPLICAS_KEY, 0, ACK_REPLICAS_MAX) or 0,
             stage=None if stage is None else AckStage(stage),
-            timeout_ms=_number(found, TIMEOUT_KEY, 1, TIMEOUT_MS_MAX),
+            timeout_ms=_number(options, TIMEOUT_KEY, 1, TIMEOUT_MS_MAX),
         ),
         False,
     )
 
 
 def refuse_ack_options(call: Call) -> None:
-    """Refuse metadata about acknowledgements for a request that has none. Raises ApiError."""
+    """Raise ApiError if a call that does not support ack options has any."""
     if parse_ack_options(call.metadata_under(ACK_KEY)) is not None:
-        raise _bad(
+        raise _invalid(
             "acknowledgements can be requested only for puts, deletes, compactions and txns that write"
         )
 
 
 def check_possible(request: AckRequest, view: AckView) -> None:
-    """Refuse a request that all members together could not meet: it would only wait until its timeout. Raises
-    ApiError."""
+    """Raise ApiError if even all members together could not satisfy `request`, which would only time out."""
     if request.replicas:
         requirement = view.settings.policy.requirement
-        asked = AckRequirement(request.replicas, counts_learners=requirement.counts_learners)
-        lacking = unsatisfiable_reasons(asked, view.membership)
-        if lacking:
-            raise _bad(f"metadata {REPLICAS_KEY}: {'; '.join(lacking)}")
+        requested = AckRequirement(request.replicas, counts_learners=requirement.counts_learners)
+        reasons = unsatisfiable_reasons(requested, view.membership)
+        if reasons:
+            raise _invalid(f"metadata {REPLICAS_KEY}: {'; '.join(reasons)}")
 
 
 def check_leader_ack(request: Message | None, *, is_allowed: bool) -> None:
-    """Refuse all but a plain put or delete, whose answer contains nothing and on which nothing depends.
-    Raises ApiError."""
+    """Raise ApiError unless leader acks are allowed and `request` is a plain put or delete, whose response
+    carries no data and on which nothing depends."""
     if not is_allowed:
         raise LEADER_ACK_DENIED.error()
     if isinstance(request, PutRequest):
@@ -115,11 +113,11 @@ def check_leader_ack(request: Message | None, *, is_allowed: bool) -> None:
     else:
         is_plain = isinstance(request, DeleteRangeRequest) and not request.prev_kv
     if not is_plain:
-        raise _bad("x-ack: leader requires a single put or delete, without lease, prev_kv or ignore_*")
+        raise _invalid("x-ack: leader requires a single put or delete, without lease, prev_kv or ignore_*")
 
 
 def trailers_of(result: AckedResult) -> Trailers:
-    """Return the trailers of the answer to a write."""
+    """Return the response trailers for a write."""
     return _trailers("yes" if result.is_met else "no", result)
 
 
@@ -135,8 +133,8 @@ def policy_unmet(error: PolicyUnmet, revision: int) -> ApiError:
     if error.is_known:
         text = f"committed, ack policy unmet ({error.shortfall}, revision {revision})"
     else:
-        why = "the leader changed, or this member stopped"
-        text = f"committed, ack policy unknown: {why} (revision {revision})"
+        reason = "the leader changed, or this member stopped"
+        text = f"committed, ack policy unknown: {reason} (revision {revision})"
     trailers = _trailers("no" if error.is_known else "unknown", error)
     return ApiError(Code.ABORTED, f"etcdserver: {text}", applied="yes", trailers=trailers)
 
@@ -155,14 +153,14 @@ def _format_trailers(met: str, acked: int, needed: int, state: AckState | None) 
     )
 
 
-def _number(found: dict[str, str], key: str, low: int, high: int) -> int | None:
-    text = found.get(key)
+def _number(options: dict[str, str], key: str, low: int, high: int) -> int | None:
+    text = options.get(key)
     if text is None:
         return None
     if not (text.isascii() and text.isdigit() and len(text) <= len(str(high)) and low <= int(text) <= high):
-        raise _bad(f"metadata {key} must be an integer from {low} to {high}")
+        raise _invalid(f"metadata {key} must be an integer from {low} to {high}")
     return int(text)
 
 
-def _bad(text: str) -> ApiError:
+def _invalid(text: str) -> ApiError:
     return ApiError(Code.INVALID_ARGUMENT, f"etcdserver: {text}")

@@ -1,19 +1,19 @@
-"""Alarms: which are active, and which writes they refuse.
+"""Determines which alarms are active and which writes they reject.
 
-    alarm               begins                               ends                     is in force on
+    alarm               raised by                            cleared                  applies to
     ------------------  -----------------------------------  -----------------------  ----------------
     detected NOSPACE    kvstore.tasks.space                  when there is space      all members
-    detected CORRUPT    kvstore.tasks.state_comparison       when the states agree    the member named
+    detected CORRUPT    kvstore.tasks.state_comparison       when the states agree    the named member
     activated, either   a client's command in the log        by another such command  all members
 
-NOSPACE is also detected by a member that has refused a request for its size alone (disk_admission.py). It
-is then in force only there, and blocks no other write.
+A member also detects NOSPACE when it rejects a request because of its size alone (disk_admission.py). That
+alarm applies only to that member and blocks no other write.
 
-A detected alarm is not stored, and cannot be disarmed: it lasts as long as its cause. An activated one is in
-the state (kvstore.mvcc.alarms), so it survives crashes, and reaches new members with a snapshot.
+A detected alarm is not stored and cannot be disarmed: it lasts as long as its cause. An activated alarm is
+part of the state (kvstore.mvcc.alarms), so it survives crashes and reaches new members in a snapshot.
 
-Writes are refused before they are proposed (ADR 0023), so those in flight when an alarm begins are applied.
-The members' own writes continue: leases are renewed and expire, and transactions that have begun finish.
+Writes are rejected before they are proposed (ADR 0023), so writes already in flight are still applied.
+Internal writes continue: leases are renewed and expire, and running transactions finish.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ALLOWED_IF_CORRUPT: Final = frozenset(
 
 
 class Member(command_kinds.Member, Protocol):
-    """What these functions need of an ApiContext."""
+    """The subset of ApiContext that this module uses."""
 
     shortages: Mapping[int, int]
     differing: frozenset[int]
@@ -48,7 +48,7 @@ class Member(command_kinds.Member, Protocol):
 
 
 def active(member: Member) -> list[Alarm]:
-    """Return all alarms that this member knows of, in order."""
+    """Return all alarms known to this member, sorted."""
     return sorted(
         member.store.alarms
         | {Alarm(each, AlarmType.NOSPACE) for each in member.shortages}
@@ -57,12 +57,12 @@ def active(member: Member) -> list[Alarm]:
 
 
 def in_force(member: Member) -> set[AlarmType]:
-    """Return the types of the alarms for which this member refuses any writes."""
+    """Return the alarm types that make this member reject at least some writes."""
     return blocking(member) | ({AlarmType.NOSPACE} if member.shortages else set())
 
 
 def blocking(member: Member) -> set[AlarmType]:
-    """Return the types of the alarms for which this member refuses writes of every size."""
+    """Return the alarm types that make this member reject writes of every size."""
     types = {alarm.type for alarm in member.store.alarms}
     if any(each != Shortage.LARGE_REQUEST for each in member.shortages.values()):
         types.add(AlarmType.NOSPACE)
@@ -83,12 +83,12 @@ def _refusal(member: Member, kind: CommandKind, request: Message | None) -> Faul
     types = blocking(member)
     if AlarmType.CORRUPT in types and kind not in _ALLOWED_IF_CORRUPT:
         return CORRUPT
-    if AlarmType.NOSPACE in types and _adds(request):
+    if AlarmType.NOSPACE in types and _adds_data(request):
         return NO_SPACE
     return None
 
 
-def _adds(request: Message | None) -> bool:
+def _adds_data(request: Message | None) -> bool:
     if isinstance(request, LeaseCommand):
         return request.HasField("grant")
     return isinstance(request, PutRequest) or (isinstance(request, TxnRequest) and may_put(request))

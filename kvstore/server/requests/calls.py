@@ -1,4 +1,4 @@
-"""The interface between a server and the services: an incoming request, and the methods that are served."""
+"""The interface between a server and the services: incoming calls and method descriptors."""
 
 from __future__ import annotations
 
@@ -10,25 +10,24 @@ from google.protobuf.message import Message
 from kvstore.errors import ApiError, Trailers
 
 Reply: TypeAlias = Message | bytes
-"""A message, or bytes if it was serialized incrementally because doing it in one go would block the event
-loop."""
+"""A message, or bytes if it was serialized incrementally to avoid blocking the event loop."""
 
 BULK_REPLY_BYTES = 1024 * 1024
-"""With the largest value added, this is still below the 4 MiB that gRPC's clients accept by default."""
+"""The target size of a bulk reply. Even with the largest value added, it is below gRPC's 4 MiB default."""
 
 APPLIED_KEY = "quorumlog-applied"
 RETRYABLE_KEY = "quorumlog-retryable"
 PROBE_KEY = "quorumlog-probe"
 RETRY_KEY = "quorumlog-retry"
-"""Marks the retry of an idempotent write, of which an earlier attempt may have been applied."""
+"""Marks the retry of an idempotent write whose earlier attempt may have been applied."""
 SESSION_KEY = "quorumlog-session"
-"""The metadata that names a write's session and sequence number (proto/kvstore/pb/session.proto)."""
+"""The metadata key for a write's session and sequence number (proto/kvstore/pb/session.proto)."""
 SLOW_TRAILERS: Trailers = (("quorumlog-slow", "true"),)
-"""Tell our client that it would be served faster by another member."""
+"""Trailers that hint to quorumlog's client that another member would be faster."""
 
 
 def error_trailers(failure: ApiError) -> Trailers:
-    """Return all trailers that are sent with an error."""
+    """Return the trailers to send with an error."""
     return (
         (APPLIED_KEY, failure.applied),
         (RETRYABLE_KEY, "true" if failure.retryable else "false"),
@@ -37,16 +36,16 @@ def error_trailers(failure: ApiError) -> Trailers:
 
 
 class Call(Protocol):
-    """One request, as a server received it. That of a stream may also have `write_nowait`, as GrpcCall, or
-    `is_json`, as JsonCall."""
+    """A request received by a server. A streaming call may also provide `write_nowait` (GrpcCall) or
+    `is_json` (JsonCall)."""
 
     @property
     def request_bytes(self) -> bytes:
-        """The serialized request, as received: it goes into the log unchanged."""
+        """The serialized request, as received. It is written to the log unchanged."""
         ...
 
     def time_left_s(self) -> float | None:
-        """Seconds until the client gives up; None if it waits forever."""
+        """Return the seconds until the client's deadline, or None if there is no deadline."""
         ...
 
     def metadata(self, key: str) -> str | None: ...
@@ -56,30 +55,28 @@ class Call(Protocol):
         ...
 
     def metadata_under(self, prefix: str) -> Sequence[tuple[str, str | bytes]]:
-        """Return the pairs whose key begins with `prefix`, in the order they came, repeated ones too."""
+        """Return the pairs whose key starts with `prefix`, in arrival order and including duplicates."""
         ...
 
     def set_trailers(self, trailers: Trailers) -> None:
-        """Send these with a successful answer: an ApiError has its own. Called once at most."""
+        """Set the trailers of a successful response (an ApiError has its own). Called at most once."""
         ...
 
     def when_sent(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the response has been sent and its memory is freed, or the call ends without
-        one."""
+        """Call `callback` once the response is sent and its memory freed, or the call ends without one."""
         ...
 
 
 class DirectCall(Protocol):
-    """A request on the fast path. It is completed by `answer` or `fail`, now or later; further calls of
-    either do nothing."""
+    """A fast-path request, completed now or later by `answer` or `fail`. Further completions are ignored."""
 
     @property
     def is_over(self) -> bool:
-        """Whether it is answered, or was cancelled by its client."""
+        """Whether the call was answered, or cancelled by its client."""
         ...
 
     def time_left_s(self) -> float | None:
-        """Return the client's timeout, counted from the arrival of the request; None if it waits forever."""
+        """Return the client's timeout, counted from the request's arrival, or None if it has none."""
         ...
 
     def metadata(self, key: str) -> str | None: ...
@@ -89,49 +86,48 @@ class DirectCall(Protocol):
     def answer(self, reply: bytes, trailers: Trailers = ()) -> None: ...
 
     def has_room_for(self, reply: bytes) -> bool:
-        """Return False if the client must first read earlier replies. The ordinary handler waits for that."""
+        """Return False if the client must read earlier replies first. The regular handler waits for that."""
         ...
 
     def fail(self, failure: ApiError) -> None: ...
 
     def fall_back(self, waited_s: float) -> None:
-        """Let the method's ordinary handler answer after all. The request arrived `waited_s` ago."""
+        """Hand the request, which arrived `waited_s` ago, to the method's regular handler."""
         ...
 
 
 class Method(NamedTuple):
-    """A unary method: its gRPC path, its request's type, its handler."""
+    """A unary method: its gRPC path, request type and handler."""
 
     path: str
     request_type: type[Message]
     handler: Callable[[Any, Call], Awaitable[Reply]]
     is_endless: bool = False
-    """It may wait forever, and ends when the server stops."""
+    """Whether a call may block indefinitely, until the server stops."""
     fast_path: Callable[[bytes, DirectCall], bool] | None = None
-    """Answers simple requests faster than `handler`, with the same result. Returns whether it has
-    taken the request."""
+    """A faster equivalent of `handler` for simple requests. Returns whether it accepted the request."""
     is_always_served: bool = False
-    """A server that stops answers it until the connections close."""
+    """Whether a draining server keeps serving the method until the connections close."""
     counted_as: str | None = None
-    """The path of another method, under which metrics count this one's calls."""
+    """The path of another method that metrics attribute these calls to."""
     is_read: Callable[[bytes], bool] = lambda _: False
-    """Whether a serialized request changes nothing, so that it may be handled again."""
+    """Returns whether a serialized request is read-only, and so safe to handle again."""
 
 
 class StreamMethod(NamedTuple):
-    """A method that answers with a stream: its path, its request's type, and the generator of replies."""
+    """A server-streaming method: its path, request type and reply generator."""
 
     path: str
     request_type: type[Message]
     handler: Callable[[Any, Call], AsyncGenerator[Reply, None]]
     is_endless: bool = False
     is_bulk: bool = False
-    """Its handler sends much, in replies of about `BULK_REPLY_BYTES`, and yields to the loop by itself."""
+    """Whether the handler sends bulk data in replies of about `BULK_REPLY_BYTES`, and paces itself."""
 
 
 class BidiMethod(NamedTuple):
-    """A method with a stream in each direction: its path, its requests' type, and the generator of replies,
-    which gets the requests as they come. `call.request_bytes` is empty."""
+    """A bidirectional streaming method: its path, request type and reply generator. The generator receives
+    requests as they arrive, and `call.request_bytes` is empty."""
 
     path: str
     request_type: type[Message]

@@ -1,16 +1,15 @@
-"""The gate for kinds of commands that a member may not know, while the members are upgraded one by one.
+"""Gates new command kinds, which some members may not support during a rolling upgrade.
 
-If a member ignored a command that the others apply, its state would differ from theirs permanently. So the
-configuration, which each member has in its log, lists the kinds above `FIRST_KINDS_MAX` that the log may
-hold (ADR 0018):
+If a member ignored a command that the others apply, its state would diverge permanently. The configuration,
+which is in every member's log, therefore lists the kinds above `FIRST_KINDS_MAX` that the log may contain
+(ADR 0018):
 
-    published    At startup each member publishes which kinds it knows (PublishRequest).
-    allowed      A kind is added to that list once all members that have ever run know it: by the first
+    published    At startup each member publishes the kinds it supports (PublishRequest).
+    allowed      A kind is added to that list once every member that has ever run supports it, by the first
                  request that needs it, or else by kvstore.tasks.features.
-    unknown      A member stops at a command that it does not know (kvstore.storage.errors.CommandUnknown).
+    unknown      A member stops at an unsupported command (kvstore.storage.errors.CommandUnknown).
 
-So a member that is added or downgraded in the moment in which a kind is allowed may stop, but its state never
-differs.
+A member that is added or downgraded just as a kind is allowed may stop, but its state never diverges.
 """
 
 from __future__ import annotations
@@ -25,13 +24,12 @@ from kvstore.replica import Replica
 from kvstore.store import Store
 
 FIRST_PUBLICATION_S: Final = 2.0
-"""A request waits this long for members that have not published anything yet. In a new cluster they are about
-to."""
+"""How long a request waits for members that have not published yet. In a new cluster they soon will."""
 FIRST_PUBLICATION_POLL_S: Final = 0.05
 
 
 class Member(Protocol):
-    """What these functions need of an ApiContext."""
+    """The subset of ApiContext that this module uses."""
 
     @property
     def store(self) -> Store: ...
@@ -41,16 +39,16 @@ class Member(Protocol):
 
 
 def started_members(member: Member) -> list[int]:
-    """Return the ids of the members that have ever run. The others have no release yet, so they delay no
-    feature, like a member that is added later."""
+    """Return the ids of the members that have ever run. The others have no release yet, so, like members
+    added later, they do not hold back any feature."""
     replica = member.replica
     seen = {replica.node_id, *replica.status().connected, *member.store.published_members()}
     return [member_id for member_id, info in replica.members.items() if info.incarnation or member_id in seen]
 
 
 def can_allow(member: Member, kind: CommandKind) -> bool:
-    """Return whether `kind` may be allowed although no request needs it: every member has published it, and
-    has space for the new log segment that this may start."""
+    """Return whether `kind` may be allowed proactively: every member has published it and has space for the
+    new log segment that allowing it may start."""
     published = member.store.published_members()
     return all(
         each in published and kind in published[each].command_kinds and not published[each].shortage
@@ -59,10 +57,10 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
 
 
 def unaware_members(member: Member, kind: CommandKind) -> list[str]:
-    """Return the names of the members for which a command of `kind` must wait.
+    """Return the names of the members that do not support `kind` yet.
 
-    None lacks a common kind, whatever its record says: a member that is down can only return with a release
-    that passes the peer handshake.
+    Every member supports the common kinds, regardless of its record: a member that is down can only rejoin
+    with a release that passes the peer handshake.
     """
     if kind <= COMMON_KINDS_MAX:
         return []
@@ -77,11 +75,11 @@ def unaware_members(member: Member, kind: CommandKind) -> list[str]:
 async def allow(
     member: Member, kind: CommandKind, lock: asyncio.Lock, timeout_s: Callable[[], float]
 ) -> None:
-    """Return when the log may hold commands of `kind`. `timeout_s` returns how long each wait may take from
-    now on. Raises ApiError, RaftError.
+    """Wait until the log may contain commands of `kind`. `timeout_s` returns the current timeout for each
+    wait. Raises ApiError, RaftError.
 
-    A member's requests for one kind share `lock`, so that a crowd of them makes one membership change. If its
-    holder fails or is cancelled, the next takes over.
+    A member's requests for one kind share `lock`, so that concurrent requests cause a single membership
+    change. If the holder fails or is cancelled, the next request takes over.
     """
     replica = member.replica
     if kind in replica.command_kinds:
@@ -102,8 +100,8 @@ async def allow(
 
 
 async def _check_known(member: Member, kind: CommandKind, timeout_s: float) -> None:
-    """Raise ApiError unless all members know `kind`, after a brief wait for those that have published
-    nothing. Call it after a read barrier."""
+    """Raise ApiError unless all members support `kind`, waiting briefly for members that have not published
+    yet. Call this after a read barrier."""
     now_s = asyncio.get_running_loop().time
     end_s = now_s() + min(FIRST_PUBLICATION_S, timeout_s / 2)
     while unaware := unaware_members(member, kind):

@@ -1,7 +1,7 @@
 """The context that all handlers share: request admission, timeouts, and access to the log.
 
-A handler first has `ApiContext` admit its request. Then it either proposes the request as a command, or waits
-at the read barrier and reads the store.
+A handler first admits its request through `ApiContext`. It then either proposes the request as a command, or
+waits at the read barrier and reads the store.
 """
 
 from __future__ import annotations
@@ -68,40 +68,40 @@ Answer = TypeVar("Answer", bound=_HasHeader)
 
 DEADLINE_SHARE = 0.9
 """The fraction of a client's deadline that a wait may use. The response must arrive before the deadline, so
-that the client gets our "request timed out", which says whether a write may have been applied, and not just
-its own DeadlineExceeded."""
+that the client gets the server's "request timed out", which indicates whether a write may have been applied,
+rather than a local DeadlineExceeded."""
 
 DEADLINE_MARGIN_S = 0.15
-"""A wait ends at least this long before the deadline, but may always use half of the remaining time. The log
-checks deadlines once a tick, so a wait may last two ticks too long."""
+"""The minimum gap between the end of a wait and the deadline, though a wait may always use half of the time
+left. The log checks deadlines once per tick, so a wait may overrun by two ticks."""
 
 REVISION_POLL_S = 0.05
-"""How often a read that waits for a revision checks whether it has arrived, or the leader is lost."""
+"""How often a read waiting for a revision checks whether the revision arrived or the leader was lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class ApiSettings:
     max_request_bytes: int = MIB * 3 // 2
-    """The size limit for a request that goes into the log (etcd: 1.5 MiB)."""
+    """The size limit for a request that is written to the log (etcd: 1.5 MiB)."""
     max_txn_ops: int = 128
-    """The limit for comparisons or operations in a branch of a txn, nested txns included (etcd: 128)."""
+    """The maximum comparisons or operations per txn branch, including nested txns (etcd: 128)."""
     election_timeout_s: float = 1.0
     allows_leader_ack: bool = False
-    """Allow requests that only the leader has acknowledged. Such writes may be lost."""
+    """Whether writes may be acknowledged by the leader alone. Such writes may be lost."""
     strict_reconfig_check: bool = True
-    """Refuse a change of the membership after which the running members would not be a majority."""
+    """Whether to reject a membership change that would leave the running members without a majority."""
     has_peer_tls: bool = False
-    """All members use TLS among themselves: their URLs are shown, and given, with https."""
+    """Whether members use TLS between peers. If so, peer URLs use https in requests and responses."""
 
     progress_interval_s: float = 600.0
-    """How often idle watches get a progress notification, if they ask for it (etcd: 10 minutes)."""
+    """How often idle watches get a progress notification, if requested (etcd: 10 minutes)."""
 
     quota_backend_bytes: int = 0
-    """For the status of this member (kvstore.tasks.space); 0: none."""
+    """The quota reported in this member's status (kvstore.tasks.space); 0 means no quota."""
     release: str = ""
-    """The version of the program, for the status of this member."""
+    """The program version reported in this member's status."""
     reserved_prefix: bytes = b""
-    """Clients may change keys that begin with this only as a repair (kvstore.server.requests.reserved)."""
+    """The prefix of keys that clients may change only as a repair (kvstore.server.requests.reserved)."""
     auth_token_ttl_s: float = 300.0
     """How long a token stays valid without being used (etcd: 5 minutes)."""
     auth_allow_anonymous: tuple[str, ...] = ()
@@ -109,13 +109,12 @@ class ApiSettings:
 
     @property
     def reply_bytes_max(self) -> int:
-        """The size limit for the events in one watch response, if the client accepts fragments (as in
-        etcd)."""
+        """The size limit for the events in one watch response if the client accepts fragments, as in etcd."""
         return self.max_request_bytes + 512 * 1024
 
     @property
     def request_timeout_s(self) -> float:
-        """How long a request may wait for the log: etcd's rule, long enough for an election."""
+        """How long a request may wait for the log. etcd's formula allows time for an election."""
         return 5.0 + 2 * self.election_timeout_s
 
 
@@ -133,24 +132,24 @@ def logged_if_applied(log: Callable[[], None]) -> Iterator[None]:
 
 
 class ApiContext:
-    """What handlers work with: a replica, its store, and the settings."""
+    """The state shared by handlers: a replica, its store and the settings."""
 
     def __init__(self, store: Store, replica: Replica, settings: ApiSettings | None = None) -> None:
         self.store = store
         self.replica = replica
         self.settings = settings or ApiSettings()
         self.publishing = asyncio.Lock()
-        """Held while what this member publishes changes (kvstore.tasks.publication)."""
+        """Held while updating this member's published record (kvstore.tasks.publication)."""
         self._kind_locks: defaultdict[CommandKind, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._large_writes = LargeWrites(self.settings.request_timeout_s)
         self._answers = ResponseMemory()
         self._only_header = PutResponse()
-        self._header, self._header_facts = b"", (-1, -1)
+        self._header, self._header_key = b"", (-1, -1)
         self.write_batches = WriteBatches(
             replica, self.settings.max_request_bytes, self.settings.max_txn_ops, self.settings.reserved_prefix
         )
         self.watches = WatchHub(store, self.settings.reply_bytes_max, lambda: bool(replica.leader))
-        """The watches of all clients. Consumers within this process follow `store.feed` instead."""
+        """The watches of all clients. Consumers in this process follow `store.feed` instead."""
         self.shortages: Mapping[int, int] = {}
         """Members without space for new writes, and why (kvstore.server.requests.disk_admission.Shortage)."""
         self.update_shortages: Callable[[], None] = lambda: None
@@ -159,18 +158,18 @@ class ApiContext:
         self.differing: frozenset[int] = frozenset()
         """Members whose state may be wrong (kvstore.tasks.state_comparison)."""
         self.initial_names: dict[int, str] = {}
-        """The names of the members with which the cluster began, by id."""
+        """The names of the initial members, by id."""
         self.recovery: Recovery | None = None
-        """How this member's cluster was recovered from another one (kvstore.server.services.ack_status)."""
+        """The record of this cluster's recovery from another cluster (kvstore.server.services.ack_status)."""
         self.restored_from = (0, 0)
         """The cluster id and the revision of the backup that the cluster was restored from, if any."""
         self.activity = 0
-        """Rises whenever a request arrives, and whenever clients are answered."""
+        """A counter that increases whenever a request arrives or a response is sent."""
         store.client_activity = lambda: self.activity
         self.last_backup_unix_s = 0.0
-        """When the newest backup began that this process has sent to its end; 0 if there is none."""
+        """The start time of the latest backup that this process sent in full; 0 if there is none."""
         self.last_archived_unix_s = 0.0
-        """When an archiver last told this process that it is up to date; 0 if none has."""
+        """The last time an archiver reported to this process that it was up to date; 0 if never."""
         self.disk_admission = DiskAdmission(
             store, lambda: len(replica.members), lambda: self.update_shortages()
         )
@@ -179,9 +178,9 @@ class ApiContext:
         self.access = Access(store, replica, self.reserved, tokens, self._before_checked_write)
 
     def fill_header(self, header: ResponseHeader, revision: int = 0) -> None:
-        """Complete the header of a top-level answer. `revision` 0 leaves it as it is.
+        """Fill in the header of a top-level response. A `revision` of 0 leaves the revision unchanged.
 
-        The term must be this member's true one: Patroni refuses a member whose term goes back.
+        The term must be this member's actual term: Patroni rejects a member whose term decreases.
         """
         self.activity += 1
         replica = self.replica
@@ -192,32 +191,32 @@ class ApiContext:
             header.revision = revision
 
     def encoded_header(self, revision: int) -> bytes:
-        """Return a serialized answer of any type with only its header. Protobuf merges concatenated messages,
-        so the other fields may follow."""
+        """Return a serialized header-only response, valid for any response type. Protobuf merges
+        concatenated messages, so the other fields may be appended."""
         self.activity += 1
-        facts = revision, self.replica.term
-        if facts != self._header_facts:
+        header_key = revision, self.replica.term
+        if header_key != self._header_key:
             header = self._only_header.header
             header.cluster_id, header.member_id = self.replica.cluster_id, self.replica.node_id
-            header.revision, header.raft_term = self._header_facts = facts
+            header.revision, header.raft_term = self._header_key = header_key
             self._header = self._only_header.SerializeToString()
         return self._header
 
     def with_header(self, answer: Answer, revision: int = 0) -> Answer:
-        """Complete the header of `answer`, and return it."""
+        """Fill in the header of `answer` and return it."""
         self.fill_header(answer.header, revision)
         return answer
 
     def admits_any_call(self) -> bool:
         """Return whether `admit` has nothing to check. The fast path serves requests only then.
 
-        Every request passes here first. From then on, long work leaves it a share of the loop."""
+        Every request calls this first, which makes long-running work share the event loop with it."""
         self.activity += 1
         return bool(self.replica.leader) and not self.replica.is_learner
 
     def admits_any_write(self, size_bytes: int) -> bool:
-        """Return whether no size limit, alarm, damage or lack of space concerns a write of this size. Then
-        both paths skip these checks. Otherwise the general path decides."""
+        """Return whether no size limit, alarm, damage or disk shortage affects a write of this size. If so,
+        both paths skip these checks; otherwise the general path performs them."""
         return (
             size_bytes <= self.settings.max_request_bytes
             and self.disk_admission.is_unlimited
@@ -225,8 +224,8 @@ class ApiContext:
         )
 
     def admit(self, call: Call, *, for_learners: bool = False) -> None:
-        """Refuse at once what this member cannot serve. A learner refuses nearly everything. While no leader
-        is known, any member refuses everything if the client asks for that (`hasleader`)."""
+        """Fail fast on a call that this member cannot serve. A learner rejects nearly all calls. While no
+        leader is known, every member rejects calls that require one (`hasleader`)."""
         if self.admits_any_call():
             return
         if not for_learners and self.replica.is_learner:
@@ -239,7 +238,7 @@ class ApiContext:
         return SLOW_TRAILERS if self.replica.is_slow else ()
 
     def share_for(self, call: Call) -> ResponseShare:
-        """Return the object that counts the memory of the answer to a read."""
+        """Return the object that accounts for the memory of a read's response."""
         return ResponseShare(self._answers, call.when_sent)
 
     async def propose(
@@ -254,13 +253,13 @@ class ApiContext:
     ) -> Result:
         """Propose the request, wait until it is applied, and return the store's result. Raises ApiError.
 
-        The log gets `data`, or else `call.request_bytes`. `request` is their parsed form, which is only
-        checked: against alarms, reserved keys and free disk space. `timeout_s` replaces the timeout that
-        follows from the call's deadline. `tag` puts the write into a session.
+        The log receives `data`, which defaults to `call.request_bytes`. `request` is its parsed form, used
+        only to check alarms, reserved keys and free disk space. `timeout_s` overrides the timeout derived
+        from the call's deadline. `tag` assigns the write to a session.
 
-        If the request's metadata or the cluster's ack policy ask for acknowledgements, the answer has
-        trailers that report them. If `request` is simple enough, the client may ask for the leader's
-        acknowledgement alone. Then this returns LeaderAcked.
+        If the request's metadata or the cluster's ack policy requires acknowledgements, the response trailers
+        report them. If `request` is simple enough, the client may request the leader's acknowledgement alone,
+        in which case this returns LeaderAcked.
         """
         data = call.request_bytes if data is None else data
         if narrowed := self.reserved.guard(request, call):
@@ -271,7 +270,7 @@ class ApiContext:
             result, trailers = await self._large_writes.run(write, len(data), self._queue_timeout_s(call))
         else:
             result, trailers = await write()
-        if isinstance(call, OptimisticCall):  # its handler has had an effect now, and must not run again
+        if isinstance(call, OptimisticCall):  # the handler now has side effects and must not run again
             call.precondition = None
         if trailers := trailers + self.hints():
             call.set_trailers(trailers)
@@ -280,8 +279,8 @@ class ApiContext:
     async def propose_idempotent(
         self, kind: CommandKind, call: Call, request: Message, already_done: Fault
     ) -> int:
-        """Propose a write that the store refuses with `already_done` the second time, and return the
-        revision. For a client's retry, that refusal is a success, once the ack policy is met."""
+        """Propose a write that the store rejects with `already_done` when repeated, and return the revision.
+        On a client's retry, that error counts as success once the ack policy is met."""
         try:
             return revision_of(await self.propose(kind, call, request, data=request.SerializeToString()))
         except ApiError as error:
@@ -298,10 +297,10 @@ class ApiContext:
 
     async def _propose_narrowed(self, narrowed: Narrowed, call: Call, tag: bytes) -> tuple[Result, Trailers]:
         """Propose a request without the reserved keys that it would delete."""
-        reserved, (asked, proposed) = self.reserved, narrowed
+        reserved, (original, proposed) = self.reserved, narrowed
         has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
         data = proposed.SerializeToString()
-        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, asked, proposed, data, tag)
+        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, original, proposed, data, tag)
         result, was_executed = reserved.result(narrowed, result)
         if has_reserved_keys and was_executed:
             trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)
@@ -311,16 +310,16 @@ class ApiContext:
         self,
         kind: CommandKind,
         call: Call,
-        asked: Message | None,
+        original: Message | None,
         proposed: Message | None,
         data: bytes,
         tag: bytes,
         timeout_s: float = 0.0,
     ) -> tuple[Result, Trailers]:
-        """Propose a write unless its size, an alarm, damage or a lack of disk space forbids that. `asked` is
-        the client's request, and `proposed` the one that `data` holds."""
+        """Propose a write unless its size, an alarm, damage or a disk shortage forbids it. `original` is the
+        client's request, and `proposed` is the request serialized in `data`."""
         if self.admits_any_write(len(data)):
-            return await self._propose(kind, call, asked, data, tag, timeout_s)
+            return await self._propose(kind, call, original, data, tag, timeout_s)
         if len(data) > self.settings.max_request_bytes:
             raise REQUEST_TOO_LARGE.error()
         if self.store.alarms or self.differing:
@@ -330,11 +329,11 @@ class ApiContext:
         if self.shortages:
             self.update_shortages()  # another member may just have freed its space
         if self.disk_admission.is_unlimited:
-            return await self._propose(kind, call, asked, data, tag, timeout_s)
+            return await self._propose(kind, call, original, data, tag, timeout_s)
         needed_bytes = await self.disk_admission.needed_bytes(proposed, len(data))
         await self.disk_admission.wait(needed_bytes, self._queue_timeout_s(call))
         with self.disk_admission.reserve(needed_bytes, self.settings.request_timeout_s):
-            return await self._propose(kind, call, asked, data, tag, timeout_s)
+            return await self._propose(kind, call, original, data, tag, timeout_s)
 
     async def _propose(
         self,
@@ -347,8 +346,8 @@ class ApiContext:
     ) -> tuple[Result, Trailers]:
         if kind > FIRST_KINDS_MAX:
             await self.allow(kind, call)
-        asked = call.metadata_under(ACK_KEY)
-        options = parse_ack_options(asked) if asked else None
+        ack_metadata = call.metadata_under(ACK_KEY)
+        options = parse_ack_options(ack_metadata) if ack_metadata else None
         replica = self.replica
         timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
         precondition = call.precondition if isinstance(call, OptimisticCall) else None
@@ -375,7 +374,7 @@ class ApiContext:
         return cast(Result, done.result), () if options is None and done.state is None else trailers_of(done)
 
     async def allow(self, kind: CommandKind, call: Call) -> None:
-        """Return when the log may hold commands of `kind`. Raises ApiError."""
+        """Wait until the log may contain commands of `kind`. Raises ApiError."""
         try:
             await command_kinds.allow(self, kind, self._kind_locks[kind], partial(self.timeout_s, call))
         except RaftError as error:
@@ -388,7 +387,7 @@ class ApiContext:
         return from_raft(error, leader_known=bool(self.replica.leader))
 
     async def read_barrier(self, call: Call) -> None:
-        """Wait until the state here includes everything committed before this call: then reads are
+        """Wait until the local state includes everything committed before this call, which makes reads
         linearizable. Raises ApiError."""
         try:
             await self.replica.read_barrier(timeout_s=self.timeout_s(call))
@@ -397,8 +396,8 @@ class ApiContext:
         self.access.has_caught_up = True
 
     async def wait_for_revision(self, revision: int, call: Call) -> None:
-        """Wait for a revision that another member may have acknowledged already. Return without it if a read
-        barrier shows that none has, or if there is no leader to ask. Raises ApiError."""
+        """Wait for a revision that another member may already have acknowledged. Return early if a read
+        barrier shows that the revision does not exist, or if there is no leader. Raises ApiError."""
 
         def is_awaited() -> bool:
             return revision > self.store.revision and bool(self.replica.leader)
@@ -425,8 +424,8 @@ class ApiContext:
         *,
         unfinished: str = "the write is applied, and what follows from it is not done yet",
     ) -> T:
-        """Wait for work that follows from an applied write; return its result. Raises ApiError, with the text
-        `unfinished` if the client's deadline comes first."""
+        """Await the follow-up work of an applied write and return its result. Raises ApiError with the text
+        `unfinished` if the client's deadline expires first."""
         left = call.time_left_s()
         try:
             async with asyncio.timeout(None if left is None else max(left, 0) * DEADLINE_SHARE):
@@ -435,7 +434,7 @@ class ApiContext:
             raise applied_fault(unfinished) from None
 
     def write_timeout_s(self, call: Call | DirectCall | None = None, ack_ms: int | None = None) -> float:
-        """Like `timeout_s`, but long enough for the ack policy's timeout, or the write's own, `ack_ms`."""
+        """Like `timeout_s`, but long enough for the ack policy's timeout or the write's own `ack_ms`."""
         wait_s = ack_wait_s(self.replica)
         if ack_ms is not None:
             wait_s = max(wait_s, min(ack_ms / 1000, ACK_WAIT_S_MAX))

@@ -3,10 +3,10 @@
 Every member must apply whatever is in the log, even if its disk is full. So the disk usage of a request is
 estimated before it is proposed:
 
-    a byte of a put         goes into our log, twice into LevelDB's, which stores each value in two records,
-                            and twice into a table, before LevelDB's log is removed
-    `ignore_value`          writes a whole value again, for a request of a few bytes
-    a delete in a txn, or   writes the tombstones of its keys at once, at most twice the size of the keys. Any
+    a byte of a put         is written to the Raft log, twice to LevelDB's log (each value is stored in two
+                            records), and twice to a table before LevelDB's log is removed
+    `ignore_value`          rewrites the whole value, although the request is only a few bytes
+    a delete in a txn, or   writes its tombstones immediately, at most twice the size of the keys. Any
     with `prev_kv`          other delete needs negligible space (kvstore.mvcc.deletes)
 
 An admitted request reserves that space until it is applied. Other members admit requests concurrently, so
@@ -16,8 +16,8 @@ A request that does not fit waits if space is likely to become available: while 
 which throttles writers to the collector's pace; while requests in flight hold the missing space; and briefly,
 until the next measurement replaces the pessimistic estimate of recent writes.
 
-Ordinary requests fit until a member reports a shortage. A very large one can be refused earlier, while
-smaller ones are still admitted. Such a refusal is recorded, and reported like a shortage.
+Ordinary requests fit until a member reports a shortage. A very large request can be rejected earlier, while
+smaller ones are still admitted. Such a rejection is recorded and reported like a shortage.
 """
 
 from __future__ import annotations
@@ -39,33 +39,33 @@ from kvstore.store import Store
 from kvstore.validation import may_put
 
 DISK_BYTES_PER_BYTE: Final = 5
-"""The disk space that a byte of a request takes: once in our log, and four times in LevelDB's files."""
+"""The disk space used per request byte: once in the Raft log, and four times in LevelDB's files."""
 DISK_BYTES_PER_STATE_BYTE: Final = 2.5
-"""The same for a byte that a batch writes into LevelDB: it contains each value twice already."""
+"""The disk space used per byte of a LevelDB write batch, which already contains each value twice."""
 
 FREE_DELETE_BYTES: Final = 1024 * 1024
-"""A delete whose tombstones take at most this much is never refused: the disk reserve covers them."""
+"""A delete whose tombstones fit in this size is never rejected: the disk reserve covers them."""
 
 MEASUREMENT_WAIT_S: Final = 1.0
-"""How long it may take to measure a disk again, and to publish the result."""
+"""The time allowed for measuring a disk again and publishing the result."""
 POLL_S: Final = 0.05
 WAITING_REQUESTS_MAX: Final = 1024
-"""Further requests get `too many requests` at once. Each that waits holds its memory, and polls."""
+"""Further requests fail fast with `too many requests`, since each waiting request holds memory and polls."""
 REFUSAL_REPORTED_S: Final = 60.0
-"""How long a refused request is reported at most: long enough for a monitor to notice. Its client may never
-send it again."""
+"""The maximum time that a rejection is reported: long enough for a monitor to notice. The client may never
+resend the request."""
 
 
 class Shortage(IntEnum):
-    """Why a member has no space. Published: never renumber."""
+    """The reason that a member is out of space. The values are published, so never renumber them."""
 
     NONE = 0
     DISK = 1
     QUOTA = 2
     NO_START = 3
     LARGE_REQUEST = 4
-    """This member has refused a request that was too large for that disk. Unlike the other shortages, this is
-    not published, and blocks no other write."""
+    """This member rejected a request that was too large for that disk. Unlike the other shortages, it is not
+    published and blocks no other write."""
 
 
 _REASONS: Final[Mapping[int, str]] = {
@@ -82,7 +82,7 @@ def describe_shortage(shortage: int) -> str:
 
 
 class DiskLimit(NamedTuple):
-    """The headroom on a member's disk, at the time of a measurement."""
+    """The headroom on a member's disk at the time of a measurement."""
 
     headroom_bytes: int
     written_bytes: int
@@ -101,8 +101,8 @@ class DiskAdmission:
     def __init__(
         self, store: Store, count_members: Callable[[], int], on_refusal: Callable[[], None]
     ) -> None:
-        """Start without limits. `on_refusal` is called when a request is refused although no member is short:
-        see `has_refused`."""
+        """Start without limits. `on_refusal` is called when a request is rejected even though no member
+        reports a shortage; see `has_refused`."""
         self._store = store
         self._on_refusal = on_refusal
         self._refused_bytes = 0
@@ -119,8 +119,7 @@ class DiskAdmission:
         """Whether all disks have so much headroom that requests need no reservation."""
 
     def update(self, limits: Sequence[DiskLimit], *, is_short: bool) -> None:
-        """Set the `limits` of the members that are low on disk space. If `is_short`, nothing may be added at
-        all."""
+        """Set the `limits` of the members that are low on disk space. If `is_short`, no data may be added."""
         self._limits = limits
         self._is_short = is_short
         self.is_unlimited = not limits and not is_short
@@ -133,12 +132,12 @@ class DiskAdmission:
         return left / max(self._count_members(), 1)
 
     def has_refused(self, limit: DiskLimit) -> bool:
-        """Return whether a request was refused recently that would still exceed `limit`."""
+        """Return whether a recently rejected request would still exceed `limit`."""
         is_recent = asyncio.get_running_loop().time() - self._refused_s < REFUSAL_REPORTED_S
         return is_recent and not limit.is_collecting and self._exceeds(self._refused_bytes, limit)
 
     async def needed_bytes(self, request: Message | None, size_bytes: int) -> int:
-        """Estimate the disk space that a request of `size_bytes` needs; 0 if it is never refused."""
+        """Estimate the disk space that a request of `size_bytes` needs; 0 if it is never rejected."""
         if isinstance(request, LeaseCommand):
             return DISK_BYTES_PER_BYTE * size_bytes if request.HasField("grant") else 0
         if isinstance(request, PutRequest):
@@ -175,8 +174,8 @@ class DiskAdmission:
             self._waiting -= 1
 
     def _may_fit_later(self, needed_bytes: int, waited_s: float) -> bool:
-        """Whether a request exceeds only limits that may soon rise. `waited_s` is how long it has waited for
-        a new measurement alone."""
+        """Return whether a request exceeds only limits that may soon rise. `waited_s` is the time it has
+        spent waiting solely for a new measurement."""
         exceeded = () if self._is_short else self._exceeded(needed_bytes + self._reserved_bytes)
         measured_bytes = needed_bytes * self._count_members() if waited_s < MEASUREMENT_WAIT_S else math.inf
         return bool(exceeded) and all(
@@ -185,7 +184,7 @@ class DiskAdmission:
         )
 
     def _exceeded(self, needed_bytes: int) -> Sequence[DiskLimit]:
-        """Return the limits of which this member's share is less than `needed_bytes`."""
+        """Return the limits where this member's share is less than `needed_bytes`."""
         self._store.finish_write()
         return [limit for limit in self._limits if self._exceeds(needed_bytes, limit)]
 
@@ -194,8 +193,8 @@ class DiskAdmission:
 
     @contextmanager
     def reserve(self, needed_bytes: int, timeout_s: float) -> Iterator[None]:
-        """Reserve space for a request while it is in flight. It may be applied until `timeout_s` is over,
-        even if its caller has gone. Raises NO_SPACE, TOO_MANY_REQUESTS."""
+        """Reserve space for a request while it is in flight. The request may be applied up to `timeout_s`
+        later, even if its caller has disconnected. Raises NO_SPACE, TOO_MANY_REQUESTS."""
         if needed_bytes:
             if self._is_short:
                 raise NO_SPACE.error()

@@ -1,4 +1,4 @@
-"""Dispatches requests: parses one, calls its handler, and turns any exception into an ApiError."""
+"""Dispatches requests: parses each, calls its handler, and converts any exception into an ApiError."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ _KNOWN_SERVICES = frozenset(
 
 
 async def answer(method: Method, call: Call) -> bytes:
-    """Parse, handle, serialize. Raises only ApiError and CancelledError.
+    """Handle a unary call and return the serialized reply. Raises only ApiError and CancelledError.
 
-    Every server calls this, so an exception in a handler always means the same.
+    Every server calls this, so handler exceptions are mapped consistently.
     """
     request = _parse(method, call.request_bytes)
     try:
@@ -46,8 +46,7 @@ async def answer(method: Method, call: Call) -> bytes:
 
 
 async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[bytes, None]:
-    """Like `answer`, for a stream of replies, which are produced lazily. The caller must close the
-    generator."""
+    """Like `answer`, for a lazily produced stream of replies. The caller must close the generator."""
     async with aclosing(
         _replies(method, method.handler(_parse(method, call.request_bytes), call))
     ) as replies:
@@ -94,14 +93,13 @@ def why_unimplemented(path: str) -> str:
 
 
 def as_api_error(where: str, error: Exception) -> ApiError:
-    """Return the client's error for an exception that escaped from `where`. Log the exception if it is
-    unexpected."""
+    """Return the client's error for an exception that escaped from `where`. Log it if it is unexpected."""
     if isinstance(error, RaftError):
         return from_raft(error, leader_known=False)  # the node has not started yet, or is stopping
     if isinstance(error, StateError):
-        # Logged where it happened. This member is stopping; another can serve.
+        # Already logged at the source. This member is stopping, but another can serve the request.
         return SERVER_STOPPED.error(applied="unknown")
-    # Type and frames, not the text: an exception's text may quote a key.
+    # Log the type and frames but not the message, which may quote a key.
     frames = "".join(traceback.format_tb(error.__traceback__))
     logger.error("%s: unexpected %s\n%s", where, type(error).__name__, frames)
     return INTERNAL.error(applied="unknown")

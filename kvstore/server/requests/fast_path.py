@@ -1,10 +1,10 @@
-"""The fast path: answers small reads, and writes of single keys, without an asyncio task for each.
+"""The fast path, which serves small reads and single-key writes without an asyncio task per request.
 
-They are most of what clients send, and a task with its coroutines costs more than the request itself. What
-arrives in one iteration of the event loop is proposed, or read, together. All other requests take the general
-path (kv.py), which gives the same answers.
+These make up most client traffic, and a task with its coroutines costs more than the request itself. Requests
+that arrive in the same event loop iteration are proposed or read together. All other requests take the
+general path (kv.py), which returns the same responses.
 
-While authentication is enabled, this path takes only plain puts and gets. The puts are checked
+While authentication is enabled, this path handles only plain puts and gets. The puts are checked
 optimistically, or else wait at the read barrier too (access.py). Other writes take the general path, and are
 batched there.
 """
@@ -43,34 +43,32 @@ from kvstore.validation import (
 from raft import AckedResult, RaftError
 
 BATCH_MAX: Final = 256
-"""The most requests that wait at one read barrier, and are then handled in one batch. This takes 2 ms."""
+"""The maximum number of requests that share one read barrier. Handling such a batch takes 2 ms."""
 
 WAITING_MAX: Final = 65_536
-"""The limit for requests that wait at the read barrier, including cancelled ones. It equals
-NodeConfig.reads_waiting_max."""
+"""The limit on requests at the read barrier, even if cancelled. Equal to NodeConfig.reads_waiting_max."""
 
 
 def allows_fast_path(metadata_key: str) -> bool:
     """Return False for the metadata that only the general path interprets.
 
-    The fast path itself honours credentials, sessions and `hasleader`. Other metadata, such as that of
-    tracing and proxies, means nothing to the server.
+    The fast path itself honours credentials, sessions and `hasleader`. The server ignores other metadata,
+    such as tracing and proxy headers.
     """
     return not metadata_key.startswith(ACK_KEY) and metadata_key != REPAIR_KEY
 
 
 class FastPathKv:
-    """The fast-path handlers. They have the signature of Method.fast_path; the writes take their kind
-    first."""
+    """The fast-path handlers. They match Method.fast_path, except that writes take their kind first."""
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._open: dict[int, _BarrierGroup] = {}
-        """The batches of this iteration of the event loop, by `timeout_bucket`."""
+        """The open batches of the current event loop iteration, by `timeout_bucket`."""
         self._waiting = 0
-        """How many requests wait at the read barrier."""
+        """The number of requests waiting at the read barrier."""
         self._reading: set[asyncio.Task[None]] = set()
-        """The tasks that answer ranges."""
+        """The tasks that serve range requests."""
 
     def write_in_session(self, kind: CommandKind, data: bytes, call: DirectCall) -> bool:
         if len(data) > REQUEST_BYTES_MAX:
@@ -145,7 +143,7 @@ class FastPathKv:
     def _refusal(
         self, call: DirectCall, key: bytes, *, is_write: bool = False, may_have_expired: bool = False
     ) -> ApiError | None:
-        """Return the error for a caller that may not read the key, or write it."""
+        """Return an error if the caller may not read the key (or write it, if `is_write`)."""
         access = self._context.access
         try:
             permissions = access.permissions(call, may_have_expired=may_have_expired)
@@ -167,8 +165,8 @@ class FastPathKv:
         return batch
 
     def _close(self, bucket: int, batch: _BarrierGroup) -> None:
-        """Let no further request join: the barrier must begin after the last one came."""
-        if self._open.get(bucket) is batch:  # otherwise it was full, and others have joined the next one
+        """Close a batch to new requests, since the barrier must start after the last one arrived."""
+        if self._open.get(bucket) is batch:  # otherwise it was full, and a new batch replaced it
             del self._open[bucket]
         try:
             self._wait_for_log(batch)
@@ -211,7 +209,7 @@ class FastPathKv:
     def _refusal_since(
         self, batch: _BarrierGroup, call: DirectCall, key: bytes, *, is_write: bool = False
     ) -> ApiError | None:
-        """Check a request again, if users or roles have changed while it waited."""
+        """Recheck a request if users or roles changed while it waited."""
         if self._context.store.auth is batch.auth:
             return None
         return self._refusal(call, key, is_write=is_write, may_have_expired=True)
@@ -232,7 +230,7 @@ class FastPathKv:
         )
 
     def _answer(self, key: bytes, call: DirectCall) -> bool:
-        """Return False if the value is damaged, or the client reads too slowly. The general path can wait."""
+        """Answer a get. Return False if the value is damaged or the client is slow, which needs a wait."""
         context = self._context
         try:
             reply = get_response(context, key)
@@ -274,21 +272,21 @@ class _BarrierGroup:
         self, timeout_s: float, auth: Auth, handle: Callable[[_BarrierGroup, Exception | None], None]
     ) -> None:
         self._handle = handle
-        self._began_s = asyncio.get_running_loop().time()
+        self._started_s = asyncio.get_running_loop().time()
         self.timeout_s = timeout_s
         self.auth = auth
-        """The users and roles against which the first of them was checked."""
+        """The users and roles against which the first request was checked."""
         self.size = 0
         self.gets: list[tuple[bytes, DirectCall]] = []
         self.ranges: list[tuple[bytes, DirectCall]] = []
         self.puts: list[tuple[bytes, bytes, bytes, DirectCall]] = []
-        """The key, the request, the tag of its session, and the call."""
+        """The key, serialized request, session tag and call of each put."""
 
     def waited_s(self) -> float:
-        return asyncio.get_running_loop().time() - self._began_s
+        return asyncio.get_running_loop().time() - self._started_s
 
     def done(self) -> bool:
-        return False  # requests count as waiting until the barrier ends, even if their clients have gone
+        return False  # requests count as waiting until the barrier ends, even if their clients disconnect
 
     def set_result(self, _: None) -> None:
         if self.size == 1:
@@ -328,16 +326,16 @@ class _Responder:
 
 
 class _OptimisticResponder(_Responder):
-    """Hands a write to the general path if it was skipped, because users or roles had changed."""
+    """Hands a write to the general path if it was skipped because users or roles changed."""
 
-    __slots__ = ("_began_s",)
+    __slots__ = ("_started_s",)
 
     def __init__(self, context: ApiContext, kind: CommandKind, call: DirectCall) -> None:
         super().__init__(context, kind, call)
-        self._began_s = asyncio.get_running_loop().time()
+        self._started_s = asyncio.get_running_loop().time()
 
     def set_exception(self, exception: Exception) -> None:
         if was_skipped(exception):
-            self._call.fall_back(asyncio.get_running_loop().time() - self._began_s)
+            self._call.fall_back(asyncio.get_running_loop().time() - self._started_s)
         else:
             super().set_exception(exception)

@@ -1,8 +1,8 @@
 """Queues large writes in front of the log, since etcd's clients do not retry `too many requests`.
 
-The log refuses proposals beyond 64 MiB, and those that it cannot commit within the request timeout. A burst
-of large values meets either limit long before its clients' deadlines. So such writes take turns, and one that
-the log refuses is proposed again.
+The log rejects proposals beyond 64 MiB, as well as proposals that it cannot commit within the request
+timeout. A burst of large values hits either limit long before the clients' deadlines. Large writes are
+therefore queued, and retried if the log rejects them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ T = TypeVar("T")
 MIB: Final = 1024 * 1024
 
 PROPOSED_BYTES_MAX: Final = 48 * MIB
-"""This leaves a quarter of NodeConfig.proposals_waiting_bytes_max to small writes and renewals of leases."""
+"""Leaves a quarter of NodeConfig.proposals_waiting_bytes_max to small writes and renewals of leases."""
 HELD_BYTES_MAX: Final = 256 * MIB
 """The limit for waiting and proposed writes together. Each is in memory twice: serialized and parsed."""
 RETRY_PAUSE_S: Final = 0.5
@@ -33,7 +33,7 @@ class LargeWrites:
         self._has_freed = asyncio.Event()
 
     async def run(self, write: Callable[[], Awaitable[T]], size_bytes: int, wait_s: float) -> T:
-        """Run `write` in its turn, if that comes within `wait_s`. Raises ApiError."""
+        """Run `write` once it reaches the head of the queue, waiting up to `wait_s`. Raises ApiError."""
         if self._held_bytes and self._held_bytes + size_bytes > HELD_BYTES_MAX:
             raise TOO_MANY_REQUESTS.error()
         end_s = asyncio.get_running_loop().time() + wait_s
@@ -59,8 +59,8 @@ class LargeWrites:
             raise TOO_MANY_REQUESTS.error() from None
 
     async def _retry_refusals(self, write: Callable[[], Awaitable[T]], end_s: float) -> T:
-        """Run `write`, and retry it while the log is overloaded. With less than the request timeout left, a
-        refusal is final: the log has judged by the deadline."""
+        """Run `write`, retrying while the log is overloaded. With less than the request timeout left, a
+        rejection is final, because the log based it on the deadline."""
         while True:
             is_final = end_s - asyncio.get_running_loop().time() <= self._request_timeout_s
             try:

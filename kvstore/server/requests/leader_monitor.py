@@ -1,10 +1,10 @@
-"""Ends the streams of clients that require a leader (`hasleader`) once this member reaches none.
+"""Terminates streams that require a leader (`hasleader`) when this member cannot reach one.
 
-A member that is cut off sends no events and renews no leases. Its clients notice only if their streams end:
-they then reconnect to another member, in time to keep their leases.
+A partitioned member sends no events and renews no leases. Its clients notice only if their streams end. They
+then reconnect to another member in time to keep their leases.
 
-That concerns every stream without an end of its own: watches, lease renewals, and observers of elections. A
-backup needs no leader once it has begun.
+This applies to all endless streams: watches, lease renewals and election observers. A backup needs no leader
+once it has started.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ LEADERLESS_ELECTIONS: Final = 3
 
 
 def reaches_leader(replica: Replica) -> bool:
-    """Return whether this member leads, or can send to the leader. To hear the leader is not enough: that
-    soon stops sending entries to a follower that acknowledges none."""
+    """Return whether this member is the leader or can send to it. Receiving from the leader is not enough:
+    the leader soon stops sending entries to a follower that does not acknowledge them."""
     return replica.leader == replica.node_id or replica.leader in replica.status().connected
 
 
@@ -52,7 +52,7 @@ class LeaderMonitor:
         """Runs while there are streams."""
 
     def monitor(self, method: AnyMethod) -> AnyMethod:
-        """Return `method` such that its streams end without a leader, if their clients ask for that."""
+        """Wrap `method` so that streams that require a leader end when there is none."""
         if not (isinstance(method, BidiMethod) or (isinstance(method, StreamMethod) and method.is_endless)):
             return method
 
@@ -63,8 +63,8 @@ class LeaderMonitor:
         return method._replace(handler=handler)
 
     async def _until_leaderless(self, replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Reply, None]:
-        """Yield `replies`. This cancels a wait as `asyncio.timeout` does, which is too slow for each event
-        of a watch."""
+        """Yield `replies` until the stream is ended. This cancels waits by hand, since `asyncio.timeout` is
+        too slow to use for every watch event."""
         stream = _Stream(asyncio.get_running_loop().time())
         self._streams.add(stream)
         self._task = self._task or asyncio.create_task(self._run())
@@ -90,12 +90,12 @@ class LeaderMonitor:
 
     async def _run(self) -> None:
         now_s = asyncio.get_running_loop().time
-        leader_s, limit_s = now_s(), LEADERLESS_ELECTIONS * self._election_timeout_s
+        leader_seen_s, limit_s = now_s(), LEADERLESS_ELECTIONS * self._election_timeout_s
         while True:
             await asyncio.sleep(self._election_timeout_s / 2)
             if self._has_leader():
-                leader_s = now_s()
+                leader_seen_s = now_s()
                 continue
             for stream in self._streams:
-                if now_s() - max(leader_s, stream.opened_s) >= limit_s:
+                if now_s() - max(leader_seen_s, stream.opened_s) >= limit_s:
                     stream.end()

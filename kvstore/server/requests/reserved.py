@@ -1,13 +1,13 @@
-"""Keeps clients from changing the keys below a reserved prefix, which belong to the program around the store.
+"""Prevents clients from changing keys under a reserved prefix, which belong to the embedding program.
 
     a client's write                         without `x-repair: true`          with it
     ---------------------------------------  --------------------------------  -------------------------------
-    puts or deletes only within the prefix   refused                           logged, and carried out
-    deletes a range that reaches beyond it   deletes the rest of that range    the same
-    attaches a lease to a reserved key       refused                           refused
+    puts or deletes only within the prefix   rejected                          logged and executed
+    deletes a range that extends beyond it   deletes the rest of that range    the same
+    attaches a lease to a reserved key       rejected                          rejected
 
-A txn is judged by all its operations, whichever branch would run. Everything is decided before a command is
-proposed, so members apply the same changes whatever their release (ADR 0030).
+All operations of a txn are checked, whichever branch would run. The checks run before a command is proposed,
+so members apply the same changes regardless of their release (ADR 0030).
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ from kvstore.validation import OPS_UNLIMITED, check_txn
 logger = logging.getLogger(__name__)
 
 REPAIR_KEY: Final = "x-repair"
-"""The metadata with which a client asks to change reserved keys. Its value is `true`."""
+"""The metadata key that a client sets to change reserved keys. Its value is `true`."""
 SPARED_TRAILER: Final = "quorumlog-spared"
-"""Names the reserved prefix, if a delete has left out keys below it."""
+"""The trailer that names the reserved prefix when a delete skipped keys under it."""
 
 LOGGED_WRITES_MAX: Final = 20
 LOGGED_KEY_BYTES_MAX: Final = 300
-"""A txn may have thousands of operations, and a key a megabyte. Its line in the log must stay readable."""
+"""Keeps log lines readable: a txn may have thousands of operations, and a key may be a megabyte long."""
 
 _Write: TypeAlias = PutRequest | DeleteRangeRequest
 
 
 class Narrowed(NamedTuple):
-    """A request whose deletes include reserved keys, and what to propose instead."""
+    """A request whose deletes include reserved keys, and the replacement to propose."""
 
     asked: DeleteRangeRequest | TxnRequest
     proposed: DeleteRangeRequest | TxnRequest
@@ -59,8 +59,8 @@ class Narrowed(NamedTuple):
     def kind(self) -> CommandKind:
         """The kind of command for `proposed`.
 
-        Like etcd, members let a txn put a key that it also deletes only if the delete has an open end. The
-        part of such a delete before the prefix has none, so that txn needs a command of its own.
+        As in etcd, a txn may put a key that it also deletes only if the delete is open-ended. The part of
+        such a delete before the prefix is bounded, so the narrowed txn needs its own command kind.
         """
         if isinstance(self.proposed, DeleteRangeRequest):
             return CommandKind.DELETE_RANGE
@@ -73,23 +73,22 @@ class Narrowed(NamedTuple):
 
 class ReservedKeys:
     def __init__(self, prefix: bytes) -> None:
-        """An empty `prefix` reserves nothing."""
+        """Reserve the keys under `prefix`. An empty prefix reserves nothing."""
         self.prefix = prefix
         self.prefixes = (prefix,) if prefix else ()
-        """For `key.startswith`."""
+        """The prefix as a tuple, for `key.startswith`."""
         self.end = prefix_range(prefix)[1]
         self.span = Span(prefix, self.end) if prefix else None
 
     def guard(self, request: Message | None, call: Call) -> Narrowed | None:
-        """Return what to propose instead of a client's request; None to propose it as it is. Raises
-        ApiError."""
-        writes = self._reaching(request) if self.prefix else ()
+        """Return a replacement for a client's request, or None to propose it unchanged. Raises ApiError."""
+        writes = self._reserved_writes(request) if self.prefix else ()
         if not writes:
             return None
         if call.metadata(REPAIR_KEY) == "true":
             if any(isinstance(write, PutRequest) and write.lease for write in writes):
                 raise self._refusal("They cannot have a lease, whose end would delete them")
-            logger.warning("a client asks to repair reserved keys: %s", _described(writes))
+            logger.warning("a client asks to repair reserved keys: %s", _describe(writes))
             return None
         if any(isinstance(write, PutRequest) or not self._parts(write) for write in writes):
             raise self._refusal(f"To repair one, pass --repair (gRPC metadata {REPAIR_KEY}: true)")
@@ -100,8 +99,8 @@ class ReservedKeys:
         return Narrowed(request, parts[0] if len(parts) == 1 else TxnRequest(success=_ops(parts)))
 
     def result(self, narrowed: Narrowed, result: Result) -> tuple[Result, bool]:
-        """Turn the result of what was proposed into that of what was asked. Also return whether a narrowed
-        delete was executed."""
+        """Convert the proposed request's result to the original request's result. Also return whether a
+        narrowed delete was executed."""
         if not isinstance(result, TxnResponse):
             return result, True
         if isinstance(narrowed.asked, TxnRequest):
@@ -112,20 +111,20 @@ class ReservedKeys:
         text = f"etcdserver: keys that begin with {self.prefix.decode()} are reserved. {advice}"
         return ApiError(Code.PERMISSION_DENIED, text)
 
-    def _reaching(self, request: Message | None) -> list[_Write]:
+    def _reserved_writes(self, request: Message | None) -> list[_Write]:
         """Return the puts and deletes of a request, in all branches, that may change a reserved key."""
         if isinstance(request, (PutRequest, DeleteRangeRequest)):
-            return [request] if self._reaches(request) else []
+            return [request] if self._may_change(request) else []
         if not isinstance(request, TxnRequest):
             return []
-        found = []
+        writes = []
         for branch in (request.success, request.failure):
-            for op in branch[:]:  # a list is iterated faster
+            for op in branch[:]:  # iterating over a list is faster
                 if (kind := op.WhichOneof("request")) and kind != "request_range":
-                    found += self._reaching(getattr(op, kind))
-        return found
+                    writes += self._reserved_writes(getattr(op, kind))
+        return writes
 
-    def _reaches(self, write: _Write) -> bool:
+    def _may_change(self, write: _Write) -> bool:
         """Return whether a write may change a reserved key."""
         if isinstance(write, PutRequest) or not write.range_end:
             return write.key.startswith(self.prefix)
@@ -133,20 +132,20 @@ class ReservedKeys:
         return start < self.end and (write.range_end == EVERY_KEY_FROM or start < write.range_end)
 
     def _parts(self, delete: DeleteRangeRequest) -> list[DeleteRangeRequest]:
-        """Return the parts before and after the prefix of a delete that reaches it."""
+        """Return the parts of an overlapping delete that lie before and after the prefix."""
         return [
             DeleteRangeRequest(key=part.key, range_end=part.end or EVERY_KEY_FROM, prev_kv=delete.prev_kv)
             for part in request_span(delete.key, delete.range_end).without(self.span)
         ]
 
     def _replacement(self, op: RequestOp) -> list[RequestOp]:
-        """Return the operations that are proposed for one of a txn."""
+        """Return the operations to propose in place of one txn operation."""
         if op.HasField("request_txn"):
             return [RequestOp(request_txn=self._narrowed(op.request_txn))]
         return _ops(self._parts(op.request_delete_range)) if self._is_narrowed(op) else [op]
 
     def _is_narrowed(self, op: RequestOp) -> bool:
-        return op.HasField("request_delete_range") and self._reaches(op.request_delete_range)
+        return op.HasField("request_delete_range") and self._may_change(op.request_delete_range)
 
     def _narrowed(self, txn: TxnRequest) -> TxnRequest:
         return TxnRequest(
@@ -155,16 +154,16 @@ class ReservedKeys:
             failure=[part for op in txn.failure for part in self._replacement(op)],
         )
 
-    def _merge_responses(self, asked: TxnRequest, response: TxnResponse) -> bool:
-        """Leave one response for each operation of `asked`. Return whether any was narrowed."""
+    def _merge_responses(self, original: TxnRequest, response: TxnResponse) -> bool:
+        """Merge responses to one per operation of `original`. Return whether any operation was narrowed."""
         responses, was_narrowed = response.responses, False
-        for at, op in enumerate(asked.success if response.succeeded else asked.failure):
+        for index, op in enumerate(original.success if response.succeeded else original.failure):
             if op.HasField("request_txn"):
-                was_narrowed |= self._merge_responses(op.request_txn, responses[at].response_txn)
+                was_narrowed |= self._merge_responses(op.request_txn, responses[index].response_txn)
             elif self._is_narrowed(op):
-                end = at + len(self._parts(op.request_delete_range))
-                responses[at].response_delete_range.CopyFrom(_merged(responses[at:end]))
-                del responses[at + 1 : end]
+                end = index + len(self._parts(op.request_delete_range))
+                responses[index].response_delete_range.CopyFrom(_merged(responses[index:end]))
+                del responses[index + 1 : end]
                 was_narrowed = True
         return was_narrowed
 
@@ -174,7 +173,7 @@ def _ops(deletes: Sequence[DeleteRangeRequest]) -> list[RequestOp]:
 
 
 def _merged(responses: Sequence[ResponseOp]) -> DeleteRangeResponse:
-    """Return the response of a delete from those of its parts."""
+    """Merge the responses to the parts of a delete into one."""
     merged = DeleteRangeResponse()
     for response in responses:
         merged.MergeFrom(response.response_delete_range)  # appends `prev_kvs`, and keeps the last revision
@@ -182,8 +181,8 @@ def _merged(responses: Sequence[ResponseOp]) -> DeleteRangeResponse:
     return merged
 
 
-def _described(writes: Sequence[_Write]) -> str:
-    """Return the operations and their keys, without values."""
+def _describe(writes: Sequence[_Write]) -> str:
+    """Describe the operations and their keys, without values."""
     descriptions = []
     for write in writes[:LOGGED_WRITES_MAX]:
         words = ("put", write.key) if isinstance(write, PutRequest) else ("del", write.key, write.range_end)

@@ -23,23 +23,23 @@ def write_response(context: ApiContext, kind: CommandKind, result: Result) -> Wr
         return context.with_header(result)
     if isinstance(result, LeaderAcked):
         return context.with_header(response_type())
-    raise SESSION_EXPIRED.error()  # its session has stored this for the same bytes, sent to another method
+    raise SESSION_EXPIRED.error()  # the session cached this for the same bytes sent to another method
 
 
 def encoded_write_response(context: ApiContext, kind: CommandKind, result: Result) -> bytes:
-    """Like `write_response`, but serialized. That of a plain put is only a header."""
+    """Like `write_response`, but serialized. A plain put's response is only a header."""
     if isinstance(result, Revision) and kind == CommandKind.PUT:
         return context.encoded_header(result)
     return write_response(context, kind, result).SerializeToString()
 
 
 def get_response(context: ApiContext, key: bytes) -> bytes:
-    """Return the response to a read of one key, as of now. Raises ValueUnavailable."""
+    """Return the response to a single-key read of the current state. Raises ValueUnavailable."""
     header, stored = context.encoded_header(context.store.revision), context.store.get_nowait(key)
     return header if stored is None else header + encoded_items([(key, stored)]) + _COUNT_OF_ONE
 
 
 def small_range_response(context: ApiContext, request: bytes) -> bytes | None:
-    """Return the response to a serialized RangeRequest, as of now; None if it needs a scan."""
+    """Return the response to a serialized RangeRequest on the current state; None if it needs a scan."""
     body = context.store.range_nowait(request)
     return None if body is None else context.encoded_header(context.store.revision) + body

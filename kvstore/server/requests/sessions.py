@@ -1,6 +1,6 @@
-"""quorumlogpb.Sessions: opening sessions, and the tag of a write in one.
+"""quorumlogpb.Sessions: opens sessions, and computes the tags of writes in a session.
 
-The writes themselves are served by kv.py, and kvstore.mvcc.sessions makes them happen once.
+kv.py serves the writes themselves, and kvstore.mvcc.sessions deduplicates them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class SessionService:
     async def open(self, request: SessionsOpenRequest, call: Call) -> SessionsOpenResponse:
         context, replica = self._context, self._context.replica
         context.admit(call)
-        # A member that is behind may not know yet that sessions are enabled.
+        # A lagging member may not be aware yet that sessions are enabled.
         if call.metadata(PROBE_KEY) or CommandKind.SESSION not in replica.command_kinds:
             await context.read_barrier(call)
         if CommandKind.SESSION not in replica.command_kinds and can_allow(context, CommandKind.SESSION):
@@ -44,18 +44,18 @@ class SessionService:
 def tag_of(context: ApiContext, request: bytes, call: Call | DirectCall) -> bytes:
     """Return the tag of a write in a session. Raises ApiError.
 
-    Its fingerprint covers the user, so nobody else gets the stored response.
+    The tag's fingerprint covers the user, so no other user can get the stored response.
     """
     try:
-        named = bytes.fromhex(call.metadata(SESSION_KEY) or "")
+        metadata = bytes.fromhex(call.metadata(SESSION_KEY) or "")
     except ValueError:
         raise INVALID_SESSION.error() from None
-    if len(named) != _METADATA_BYTES:
+    if len(metadata) != _METADATA_BYTES:
         raise INVALID_SESSION.error()
     replica = context.replica
-    # A cluster that was restored from a backup has another id, and knows none of the sessions.
-    if int.from_bytes(named[:8]) != replica.cluster_id or CommandKind.SESSION not in replica.command_kinds:
+    # A cluster restored from a backup has a different id and none of the sessions.
+    if int.from_bytes(metadata[:8]) != replica.cluster_id or CommandKind.SESSION not in replica.command_kinds:
         raise SESSION_EXPIRED.error()
     if context.store.auth.is_enabled:
         request = b"%r%s" % (context.access.user(call, may_have_expired=True), request)
-    return named[8:] + blake2b(request, digest_size=8).digest()
+    return metadata[8:] + blake2b(request, digest_size=8).digest()

@@ -1,8 +1,7 @@
-"""The version of etcd that a member reports. Clients choose features by it.
+"""The etcd version that a member reports, which clients use to select features.
 
-Kubernetes, for one, requests watch progress only from 3.5.13 on, and kubeadm refuses an etcd before 3.5.24.
-A client may ask one member and then use another, so each member reports the lowest version that any has
-published.
+For example, Kubernetes requests watch progress only from 3.5.13 on, and kubeadm rejects etcd before 3.5.24.
+A client may query one member and then use another, so each member reports the lowest published version.
 """
 
 from __future__ import annotations
@@ -17,16 +16,16 @@ from kvstore.storage.errors import StateError
 
 ETCD_SERIES: Final = "3.5"
 ETCD_PATCH: Final = 24
-"""This release behaves as this patch release of the series. Before you raise it, check each entry of etcd's
-changelog that a client can observe, and add it to the list in tests/kvstore/server/test_version.py."""
+"""The etcd patch release whose behaviour this release matches. Before raising it, check each client-visible
+entry in etcd's changelog, and add it to the list in tests/kvstore/server/test_version.py."""
 FIRST_ETCD_PATCH: Final = 1
-"""Reported while the others are unknown, and for a record without `etcd_patch`."""
+"""Reported while the other members are unknown, and for a record without `etcd_patch`."""
 
 
 def learner_refusal(call: Call) -> ApiError:
     """Return the error for a call that a learner does not serve.
 
-    etcd 3.6 changed its code. The Go client tries another member only if it gets the code of its own version.
+    etcd 3.6 changed the status code. The Go client fails over only on the code that its own version uses.
     """
     error = LEARNER_UNSUPPORTED.error()
     match = re.match(r"(\d{1,9})\.(\d{1,9})", call.metadata("client-api-version") or "")
@@ -36,7 +35,7 @@ def learner_refusal(call: Call) -> ApiError:
 
 
 def etcd_version(member: Member) -> str:
-    """Return the version whose behaviour all members have. One that has never started does not count."""
+    """Return the highest version that all members support, ignoring members that have never started."""
     try:
         published = member.store.published_members()
     except (ApiError, StateError):  # without a state, the others are unknown

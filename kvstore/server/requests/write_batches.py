@@ -1,14 +1,14 @@
-"""Batches writes that arrive together into one command of the log.
+"""Batches writes that arrive together into a single log command.
 
-Each member then writes, sends and applies one entry instead of hundreds, which is most of what a put costs.
-The writes of one iteration of the event loop are proposed in the next one, and nothing waits for more. Each
-write keeps its own revision, and each txn its own conditions. One that has no company is proposed as it came.
+Each member then writes, sends and applies one entry instead of hundreds, and that work is most of the cost
+of a put. Writes from one event loop iteration are proposed in the next, with no further delay. Each write
+keeps its own revision, and each txn its own conditions. A lone write is proposed unchanged.
 
-Plain puts, plain txns and all other small writes have a kind of batch each. Plain writes in sessions have
-batches of their own, and other writes in sessions are proposed alone.
+Plain puts, plain txns and all other small writes each have their own batch kind. Plain writes in sessions are
+batched separately, and other writes in sessions are proposed individually.
 
-The fast path and the general path both call `validate` and `propose`, so their writes share batches. So do
-the writes of different users, whose permissions are checked before they get here.
+The fast path and the general path both call `validate` and `propose`, so their writes share batches. Writes
+from different users share batches too, since permissions are checked beforehand.
 """
 
 from __future__ import annotations
@@ -27,22 +27,20 @@ from kvstore.results import PlainOutcome, Result, split_result
 from raft import AckedResult, PolicyUnmet
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
-"""The largest write that joins a batch. A larger one has little to gain."""
+"""The largest write that joins a batch. Larger writes gain little from batching."""
 BATCH_BYTES_MAX: Final = 256 * 1024
 """The size limit of a batch. It keeps entries small compared to what the log sends and writes at once."""
 OVERHEAD_BYTES_MAX: Final = 4
 """The framing overhead of each request in a batch."""
 MIXED_WRITES_MAX: Final = 64
-"""The most writes in a WRITES command. Each may have a large response."""
+"""The maximum number of writes in a WRITES command. Each may have a large response."""
 TIMEOUT_SPREAD_MAX: Final = 0.05
-"""How much the timeouts of a batch may differ, as a fraction: the whole batch times out at the same
-moment."""
+"""The fraction by which timeouts in a batch may differ, since the whole batch times out together."""
 
 _WRITE_KINDS: Final = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
 
 BatchKey: TypeAlias = tuple[CommandKind, bool, Precondition | None, int]
-"""What the writes of a batch share: its kind, whether they have tags, their precondition, and their
-`timeout_bucket`."""
+"""The properties shared by a batch's writes: batch kind, use of tags, precondition and `timeout_bucket`."""
 
 
 def timeout_bucket(timeout_s: float) -> int:
@@ -51,25 +49,25 @@ def timeout_bucket(timeout_s: float) -> int:
 
 
 def command_of(kind: CommandKind, data: bytes, tag: bytes, precondition: Precondition | None) -> bytes:
-    """Return what goes into the log for a single request."""
+    """Return the log command for a single request."""
     command = PREFIXES[kind] + data
     return only_if(precondition, in_sessions([tag], command) if tag else command)
 
 
 class Write(NamedTuple):
-    """A validated write, and its caller."""
+    """A validated write and its caller."""
 
     batch_kind: CommandKind
-    """What `WriteBatches.validate` has returned."""
+    """The result of `WriteBatches.validate`."""
     kind: CommandKind
     data: bytes
     """The serialized request."""
     tag: bytes
-    """That of its session, if it has one."""
+    """The session tag; empty outside a session."""
     precondition: Precondition | None
     timeout_s: float
     waiter: Waiter
-    """Gets what `propose_acked` returns or raises. Once it is done, the write is withdrawn if possible."""
+    """Receives the outcome of `propose_acked`. Once it is done, the write is withdrawn if possible."""
 
 
 class _Batch:
@@ -93,34 +91,34 @@ class _Batch:
         return all(write.waiter.done() for write in self._writes)
 
     def set_result(self, done: AckedResult) -> None:
-        # Not at once: hundreds of responses would delay the messages that the node is about to send.
+        # Deferred, since hundreds of responses would delay the messages that the node is about to send.
         asyncio.get_running_loop().call_soon(self._succeed, done)
 
     def _succeed(self, done: AckedResult) -> None:
-        """Give each request its result. `done` is that of the command."""
+        """Distribute the command's result, `done`, to the requests."""
         result, *acks = done
-        for waiter, own in self._applied(cast(Result, result)):
-            waiter.set_result(AckedResult(own, *acks))  # type: ignore[arg-type]
+        for waiter, write_result in self._applied(cast(Result, result)):
+            waiter.set_result(AckedResult(write_result, *acks))  # type: ignore[arg-type]
 
     def set_exception(self, error: Exception) -> None:
         if isinstance(error, PolicyUnmet):  # the command was applied, so each request has a result
-            for waiter, own in self._applied(cast(Result, error.result)):
-                waiter.set_exception(_with_result(error, own))
+            for waiter, write_result in self._applied(cast(Result, error.result)):
+                waiter.set_exception(_with_result(error, write_result))
             return
         for write in self._writes:
             if not write.waiter.done():
                 write.waiter.set_exception(error)
 
     def _applied(self, result: Result) -> Iterator[tuple[Waiter, Result]]:
-        """Fail the requests that the store has refused, and yield the others with their own results."""
-        for write, own in zip(self._writes, split_result(result), strict=False):
+        """Fail the requests that the store rejected, and yield the others with their own results."""
+        for write, write_result in zip(self._writes, split_result(result), strict=False):
             waiter = write.waiter
-            if waiter.done():  # its client has gone
+            if waiter.done():  # its client disconnected
                 continue
-            if isinstance(own, Exception):
-                waiter.set_exception(own)
+            if isinstance(write_result, Exception):
+                waiter.set_exception(write_result)
             else:
-                yield waiter, own.response() if type(own) is PlainOutcome else own
+                yield waiter, write_result.response() if type(write_result) is PlainOutcome else write_result
 
 
 class WriteBatches:
@@ -129,8 +127,7 @@ class WriteBatches:
     def __init__(
         self, replica: Replica, max_request_bytes: int, max_txn_ops: int, reserved_prefix: bytes
     ) -> None:
-        """Start with no open batches. `max_request_bytes`: the log takes commands of this size, and little
-        more."""
+        """Start with no open batches. The log accepts commands only slightly over `max_request_bytes`."""
         self._replica = replica
         self._bytes_max = min(BATCH_BYTES_MAX, max_request_bytes)
         self._max_txn_ops = max_txn_ops
@@ -140,14 +137,14 @@ class WriteBatches:
 
     def validate(self, kind: CommandKind, data: bytes) -> CommandKind | None:
         """Validate a serialized request, and return the kind of batch that can carry it. Return None unless
-        it is a small, valid write that changes only single keys, and no reserved one."""
+        it is a small, valid write that changes only single, unreserved keys."""
         if kind not in _WRITE_KINDS or len(data) > REQUEST_BYTES_MAX:
             return None
         return check_small_write(kind, data, self._max_txn_ops, self._reserved_prefix)
 
     def propose(self, write: Write) -> None:
-        """Propose a write in the next iteration of the event loop, with those like it that arrive until then.
-        Propose it at once if no other can join it."""
+        """Propose a write in the next event loop iteration, batched with compatible writes that arrive
+        meanwhile. A write that cannot be batched is proposed immediately."""
         batch_kind, _, data, tag, precondition, timeout_s, _ = write
         key = batch_kind, bool(tag), precondition, timeout_bucket(timeout_s)
         is_mixed = batch_kind == CommandKind.WRITES
@@ -164,7 +161,7 @@ class WriteBatches:
         self._open[key] = writes, free_bytes - needed_bytes
 
     def _close(self, key: BatchKey, writes: list[Write]) -> None:
-        if self._open[key][0] is writes:  # otherwise it was full, and others have joined the next batch
+        if self._open[key][0] is writes:  # otherwise it was full, and a new batch replaced it
             del self._open[key]
         self._propose(writes)
 
@@ -184,12 +181,12 @@ class WriteBatches:
     def _may_batch(self, write: Write) -> bool:
         if write.tag and write.batch_kind == CommandKind.WRITES:
             return False
-        # Without a leader, a write waits and must be dropped if it is cancelled: that is easier unbatched.
+        # Without a leader, a write waits and must be dropped if it is cancelled, which is easier unbatched.
         return write.batch_kind in self._replica.command_kinds and bool(self._replica.leader)
 
 
 def _with_result(error: PolicyUnmet, result: Result) -> PolicyUnmet:
-    """Return the error of a batch as it concerns one of its requests."""
-    own = PolicyUnmet.__new__(PolicyUnmet, *error.args)
-    own.__dict__.update(error.__dict__, result=result)
-    return own
+    """Copy a batch's error, substituting the result of one of its requests."""
+    copied = PolicyUnmet.__new__(PolicyUnmet, *error.args)
+    copied.__dict__.update(error.__dict__, result=result)
+    return copied

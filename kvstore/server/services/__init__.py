@@ -1,1 +1,1 @@
-"""The gRPC services, one module each, and their parts. They do not know the transport."""
+"""The gRPC services, one module each, and their helpers. They are transport-independent."""

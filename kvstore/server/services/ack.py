@@ -1,9 +1,9 @@
-"""quorumlogpb.Ack: the cluster's ack policy (semi-sync), the labels of members, and the outcome of writes
-that only the leader had acknowledged.
+"""quorumlogpb.Ack: the cluster's ack policy (semi-sync), member labels, and the outcome of writes that only
+the leader acknowledged.
 
-A change is an entry of the log, like changes of the membership: whichever member is asked proposes it. Only
-the leader decides whether the members could meet a policy. If not, this module tells the client which members
-and labels there are.
+Like a membership change, a policy or label change is a log entry, proposed by the member that receives the
+request. Only the leader decides whether a policy is satisfiable. If it is not, the error lists the available
+members and labels.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ATTEMPTS_MAX: Final = 5
-"""How often an update of the policy is attempted when it conflicts with concurrent updates."""
+"""The maximum number of attempts at a policy update that conflicts with concurrent updates."""
 
 _STAGES: Final[dict[int, AckStage]] = {pb.PERSISTED: AckStage.PERSISTED, pb.APPLIED: AckStage.APPLIED}
 _WAIT_POINTS: Final[dict[int, WaitPoint]] = {
@@ -91,7 +91,7 @@ class AckService:
         ]
 
     async def get(self, request: pb.AckGetRequest, call: Call) -> pb.AckGetResponse:
-        """Report what this member knows, without asking the others: so it answers without a quorum too."""
+        """Report this member's local view. No other member is contacted, so this works without a quorum."""
         context = self._context
         view, stats, status = context.replica.acks, context.replica.ack_stats, context.replica.status()
         response = pb.AckGetResponse(
@@ -105,13 +105,12 @@ class AckService:
             recovery=ack_status.pending_recovery(context),
         )
         if view.members:
-            judged = judge(view.settings.policy.requirement, view, status.commit_index)
-            response.is_met, response.acked = judged.is_met, judged.acked
+            verdict = judge(view.settings.policy.requirement, view, status.commit_index)
+            response.is_met, response.acked = verdict.is_met, verdict.acked
         return context.with_header(response)
 
     async def set(self, request: pb.AckSetRequest, call: Call) -> pb.AckSetResponse:
-        """Change the given settings and leave the others as they are, even if somebody changes those at the
-        same time."""
+        """Change the given settings and preserve the others, even if they are changed concurrently."""
         context = self._context
         context.admit(call)
         refuse_ack_options(call)
@@ -139,7 +138,7 @@ class AckService:
         )
 
     async def _dismiss_recovery(self) -> None:
-        """If the policy is off after a recovery, record that an operator wants it so. Raises ApiError."""
+        """If the policy is off after a recovery, record that the operator confirmed this. Raises ApiError."""
         context = self._context
         if ack_status.pending_recovery(context) is None:
             return
@@ -179,7 +178,7 @@ class AckService:
     async def _apply_change(
         self, call: Call, wanted: AckRequirement | None, change: Callable[..., Awaitable[None]]
     ) -> None:
-        """Make a change. `wanted`: the new requirement, if that is what changes. Raises ApiError."""
+        """Apply a change. `wanted` is the new ack requirement, if any. Raises ApiError."""
         context = self._context
         try:
             await change(timeout_s=context.timeout_s(call))
@@ -187,12 +186,12 @@ class AckService:
             if error.refusal is ChangeRefusal.NOTHING_TO_DO:
                 return
             membership = context.replica.acks.membership
-            lacking = unsatisfiable_reasons(wanted, membership) if wanted is not None else ()
-            if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE and lacking:
-                text = f"etcdserver: no such ack policy with these members: {'; '.join(lacking)}"
-                there = sorted({f"{name}={value}" for _, pairs in membership.labels for name, value in pairs})
+            reasons = unsatisfiable_reasons(wanted, membership) if wanted is not None else ()
+            if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE and reasons:
+                text = f"etcdserver: no such ack policy with these members: {'; '.join(reasons)}"
+                shown = sorted({f"{name}={value}" for _, pairs in membership.labels for name, value in pairs})
                 if wanted is not None and wanted.rules:
-                    text += f" (their labels are {', '.join(there) or 'none'})"
+                    text += f" (their labels are {', '.join(shown) or 'none'})"
                 raise ApiError(Code.FAILED_PRECONDITION, text) from error
             raise context.api_error(error) from error
         except RaftError as error:
@@ -200,7 +199,7 @@ class AckService:
 
     def _members(self, view: AckView, stats: AckStats) -> list[pb.AckMember]:
         published, labels = self._context.store.published_members(), dict(view.membership.labels)
-        listed = []
+        members = []
         for node_id in sorted(view.membership.members):
             member = pb.AckMember(
                 ID=node_id,
@@ -219,8 +218,8 @@ class AckService:
                     member.match_lag_bytes = lag.match_lag_bytes
                 if lag.last_ack_age_ms is not None:
                     member.last_ack_age_ms = lag.last_ack_age_ms
-            listed.append(member)
-        return listed
+            members.append(member)
+        return members
 
 
 def checked_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
@@ -241,19 +240,19 @@ def _updated(policy: AckPolicy, update: pb.AckSettings) -> AckPolicy:
         requirement=AckRequirement(
             replicas=update.replicas if has("replicas") else before.replicas,
             rules=_rules(update.rules) if has("rules") else before.rules,
-            stage=_known(_STAGES, update.stage) if has("stage") else before.stage,
+            stage=_from_number(_STAGES, update.stage) if has("stage") else before.stage,
             counts_learners=update.counts_learners if has("counts_learners") else before.counts_learners,
         ),
-        wait_point=_known(_WAIT_POINTS, update.wait_point) if has("wait_point") else policy.wait_point,
+        wait_point=_from_number(_WAIT_POINTS, update.wait_point) if has("wait_point") else policy.wait_point,
         wait_timeout_ms=update.wait_timeout_ms if has("wait_timeout_ms") else policy.wait_timeout_ms,
-        on_timeout=_known(_ON_TIMEOUT, update.on_timeout) if has("on_timeout") else policy.on_timeout,
+        on_timeout=_from_number(_ON_TIMEOUT, update.on_timeout) if has("on_timeout") else policy.on_timeout,
         wait_no_replica=update.wait_no_replica if has("wait_no_replica") else policy.wait_no_replica,
         recover_hold_ms=update.recover_hold_ms if has("recover_hold_ms") else policy.recover_hold_ms,
     )
 
 
-def _known(table: dict[int, T], number: int) -> T:
-    """Return the meaning of an enum's number. Raises ValueError if this release does not know it."""
+def _from_number(table: dict[int, T], number: int) -> T:
+    """Return the value for an enum number. Raises ValueError if it is unknown to this release."""
     if number not in table:
         raise ValueError("a setting has a value that this version does not know")
     return table[number]
@@ -269,18 +268,18 @@ def _settings_message(policy: AckPolicy) -> pb.AckSettings:
     return pb.AckSettings(
         replicas=required.replicas,
         rules=pb.AckRules(rules=rules),
-        stage=_number(_STAGES, required.stage),
+        stage=_to_number(_STAGES, required.stage),
         counts_learners=required.counts_learners,
-        wait_point=_number(_WAIT_POINTS, policy.wait_point),
+        wait_point=_to_number(_WAIT_POINTS, policy.wait_point),
         wait_timeout_ms=policy.wait_timeout_ms,
-        on_timeout=_number(_ON_TIMEOUT, policy.on_timeout),
+        on_timeout=_to_number(_ON_TIMEOUT, policy.on_timeout),
         wait_no_replica=policy.wait_no_replica,
         recover_hold_ms=policy.recover_hold_ms,
     )
 
 
-def _number(table: dict[int, T], value: T) -> Any:
-    return next(number for number, known in table.items() if known is value)
+def _to_number(table: dict[int, T], value: T) -> Any:
+    return next(number for number, candidate in table.items() if candidate is value)
 
 
 def _state(settings: AckSettings) -> Any:
@@ -288,8 +287,8 @@ def _state(settings: AckSettings) -> Any:
 
 
 def _counters(stats: AckStats) -> list[pb.AckCounter]:
-    """Return all counters under the names that operators of MySQL know, the histogram with its bounds."""
-    found: dict[str, int] = {
+    """Return all counters under their MySQL names. Histogram buckets are named after their bounds."""
+    counters: dict[str, int] = {
         "clients": stats.clients,
         "wait_sessions": stats.wait_sessions,
         "no_times": stats.no_times,
@@ -302,10 +301,10 @@ def _counters(stats: AckStats) -> list[pb.AckCounter]:
         if field.name == "wait_histogram":
             bounds = [f"le_{bound}ms" for bound in WAIT_BUCKETS_MS]
             for bound, count in zip([*bounds, "more"], value, strict=True):
-                found[f"{field.name}_{bound}"] = count
+                counters[f"{field.name}_{bound}"] = count
         else:
-            found[field.name] = value
-    return [pb.AckCounter(name=name, value=found[name]) for name in sorted(found)]
+            counters[field.name] = value
+    return [pb.AckCounter(name=name, value=counters[name]) for name in sorted(counters)]
 
 
 def _invalid(error: ValueError) -> ApiError:

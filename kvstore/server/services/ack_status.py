@@ -1,9 +1,9 @@
 """Reports the status of the ack policy: which members block it, and whether a recovery has suspended it.
 
-A cluster that was made from a backup or from one surviving member begins without a policy. Its first members
-publish a `Recovery` that says so. That is shown while the policy is off, unless some member has published
-that an operator has dismissed it. Published records outlive their members, and no backup has them.
-A backup only names the policy, so that a restore knows whether there is anything to decide.
+A cluster created from a backup or from one surviving member starts without a policy. Its initial members
+publish a `Recovery` to record this. The recovery is reported while the policy is off, until a member
+publishes that an operator dismissed it. Published records outlive their members and are not backed up.
+A backup only names the policy, so that a restore can detect whether an operator must make a decision.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from kvstore.server.requests.context import ApiContext
 from raft import AckPolicy, AckState
 
 ACK_POLICY: Final = "ack policy"
-"""How each line about the policy in a member's status begins."""
+"""The prefix of each policy-related line in a member's status."""
 
 
 def health(context: ApiContext) -> AckHealth:
     """Return `raft.AckHealth` with the names of the members."""
-    found = context.replica.ack_stats.health
-    if found.is_met is not False:
-        return AckHealth(is_met=found.is_met)
+    stats = context.replica.ack_stats.health
+    if stats.is_met is not False:
+        return AckHealth(is_met=stats.is_met)
     names = member_names(context)
     timeout_s = context.replica.acks.settings.policy.wait_timeout_ms / 1000
     slow = f"takes longer than {timeout_s:g} s to acknowledge a write"
     problems = sorted(
-        (names.get(member, f"{member:x}"), slow if member in found.slow else "is down, cut off or recovering")
-        for member in found.absent | found.slow
+        (names.get(member, f"{member:x}"), slow if member in stats.slow else "is down, cut off or recovering")
+        for member in stats.absent | stats.slow
     )
     reason = "; ".join(map(" ".join, problems)) or "the cluster lacks the members that it requires"
     return AckHealth(is_met=False, blocked_by=[name for name, _ in problems], reason=reason)
@@ -43,27 +43,27 @@ def member_names(context: ApiContext) -> dict[int, str]:
 
 
 def pending_recovery(context: ApiContext) -> Recovery | None:
-    """Return the recovery after which an operator has yet to decide on a policy."""
+    """Return the recovery that awaits an operator's decision on the policy, if any."""
     if context.replica.acks.settings.policy.is_on:
         return None
     return undismissed_recovery(_published(context), context.recovery)
 
 
 def undismissed_recovery(published: Mapping[int, PublishRequest], own: Recovery | None) -> Recovery | None:
-    """Return the published recovery, or else this member's `own`; None if an operator has dismissed it."""
+    """Return the published recovery, or else this member's `own`; None if an operator dismissed it."""
     if any(record.has_dismissed_recovery for record in published.values()):
         return None
     return next((record.recovery for record in published.values() if record.HasField("recovery")), own)
 
 
 def suspended_policy(context: ApiContext) -> str | None:
-    """Return the policy that a recovery has suspended, as flags of `quorumlog ack set`; or None."""
+    """Return the policy suspended by a recovery, as `quorumlog ack set` flags, or None."""
     recovery = pending_recovery(context)
     return recovery.policy if recovery is not None and recovery.policy else None
 
 
 def policy_to_back_up(policy: AckPolicy, undismissed: Recovery | None) -> str | None:
-    """Return the `SnapshotSummary.ack_policy` of a cluster that has this policy, and this recovery."""
+    """Return the `SnapshotSummary.ack_policy` for a cluster with this policy and recovery."""
     if policy.is_on or undismissed is None:
         return policy_flags(policy)
     return undismissed.policy or None
@@ -74,7 +74,7 @@ def own_policy_to_back_up(context: ApiContext) -> str | None:
 
 
 def policy_flags(policy: AckPolicy) -> str:
-    """Return the flags of `quorumlog ack set` that give a new cluster this policy; empty if it is off."""
+    """Return the `quorumlog ack set` flags that give a new cluster this policy; empty if it is off."""
     if not policy.is_on:
         return ""
     defaults = _flags(AckPolicy())
@@ -97,7 +97,7 @@ def _flags(policy: AckPolicy) -> list[str]:
 
 
 def status_lines(context: ApiContext) -> Iterator[str]:
-    """Yield what is wrong with the policy, for a member's status."""
+    """Yield the policy's problems, for a member's status."""
     state = context.replica.acks.settings.state
     if state is not AckState.SYNC:
         yield f"{ACK_POLICY} {state.value}"

@@ -1,7 +1,7 @@
 """quorumlogpb.Archive: the log and the state, for a continuous backup (quorumlog_server.archive).
 
-The archiver polls for the log. So a member keeps nothing for it, neither a queue nor entries, and every
-response has passed a read barrier: a member that is cut off cannot pass for an idle cluster.
+The archiver polls for the log, so a member retains neither a queue nor entries for it. Every response passes
+a read barrier, so a partitioned member cannot be mistaken for an idle cluster.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ArchiveService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._bases = 0
-        """How many bases are being sent."""
+        """The number of bases being sent."""
 
     def methods(self) -> list[AnyMethod]:
         return [
@@ -59,7 +59,7 @@ class ArchiveService:
             ack_policy=own_policy_to_back_up(context),
         )
         response = ArchiveLogResponse(origin=self._origin(), record=record)
-        # Not `fill_header`: a poll is no reason for a backup to rest.
+        # Not `fill_header`: a poll must not count as client activity, which throttles backups.
         response.header.member_id = context.replica.node_id
         try:
             if request.HasField("after"):
@@ -69,7 +69,7 @@ class ArchiveService:
         return response
 
     async def _add_commands(self, record: ArchiveRecord, after: int) -> None:
-        """Add the commands up to the index of `record`. If they are too many, end the record earlier."""
+        """Add the commands up to the index of `record`. Truncate the record if there are too many."""
         node, size_bytes = self._context.replica, 0
         assert isinstance(node, Node), "only a Raft node has a log to archive"
         async for index, term, data in node.committed(after, through=record.index):
@@ -88,7 +88,7 @@ class ArchiveService:
         self._bases += 1
         try:
             with closing(store.open_snapshot()) as source:
-                began_s, chunks = time.time(), _chunks(source, store.auth.token_key)
+                started_s, chunks = time.time(), _chunks(source, store.auth.token_key)
                 header = ArchiveHeader(
                     origin=self._origin(),
                     index=source.index,
@@ -101,13 +101,13 @@ class ArchiveService:
                 async with aclosing(chunks), aclosing(pieces):
                     async for piece in pieces:
                         yield ArchiveBaseResponse(chunk=piece)
-            context.last_backup_unix_s = max(context.last_backup_unix_s, began_s)
+            context.last_backup_unix_s = max(context.last_backup_unix_s, started_s)
         finally:
             self._bases -= 1
 
     def _origin(self) -> ArchiveOrigin:
         context, replica = self._context, self._context.replica
-        # A member that has joined later knows the parent only from the records of the first ones.
+        # A member that joined later finds the parent only in the initial members' records.
         published = (each.parent_cluster_id for each in context.store.published_members().values())
         parent = context.restored_from[0] or max(published, default=0)
         origin = ArchiveOrigin(cluster_id=replica.cluster_id, parent_cluster_id=parent)
@@ -123,7 +123,7 @@ async def _chunks(source: SnapshotSource, token_key: bytes) -> AsyncGenerator[by
 
 
 def _token_key_in(command: bytes) -> bytes:
-    """Return the key for signing tokens that a command carries; empty if it has none."""
+    """Return the token signing key that a command carries; empty if it has none."""
     _, command = split_checked(command)
     if not command.startswith(_AUTH):
         return b""
@@ -135,6 +135,6 @@ def _token_key_in(command: bytes) -> bytes:
 
 
 def _blanked(data: bytes, token_key: bytes) -> bytes:
-    """Replace the key with zeros. It is 32 random bytes, so it occurs nowhere by chance. No command's effect
-    depends on its value, and a backup of the replayed state leaves it out."""
+    """Replace the key with zeros. It is 32 random bytes, so it never occurs by chance. No command's effect
+    depends on its value, and a backup of the replayed state omits it."""
     return data.replace(token_key, bytes(len(token_key))) if token_key else data

@@ -1,4 +1,4 @@
-"""etcdserverpb.Auth: logging in, and managing users and roles. kvstore.auth has the rules."""
+"""etcdserverpb.Auth: login, and user and role management. The rules are in kvstore.auth."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ _PLAIN_CHANGES: Final = {
     "RoleGrantPermission": "role_grant_permission",
     "RoleRevokePermission": "role_revoke_permission",
 }
-"""The methods whose request goes into the log as it is, with their field of AuthCommand."""
+"""The methods whose requests are proposed unchanged, mapped to their AuthCommand field."""
 
 ROOT_PASSWORD_EMPTY: Final = Fault(
     Code.INVALID_ARGUMENT, "etcdserver: the new password is empty, which would lock the user root out"
@@ -87,10 +87,10 @@ class AuthService:
 
     async def authenticate(self, request: pb.AuthenticateRequest, call: Call) -> pb.AuthenticateResponse:
         """Exchange a password for a token. This also works on a learner and without a majority: if the
-        password has been changed meanwhile, the token is invalid wherever that is known.
+        password was changed meanwhile, members that applied the change reject the token.
 
-        etcd's Go client logs in before it resumes a watch. If that fails, it gives the watch up, unless the
-        error is UNAVAILABLE with a message that it does not know. So every temporary failure gets one.
+        etcd's Go client logs in before resuming a watch. If the login fails, it abandons the watch unless the
+        error is UNAVAILABLE with an unrecognized message, so all temporary failures are reported that way.
         """
         context = self._context
         if context.replica.is_learner and not context.store.auth.is_enabled:
@@ -101,7 +101,7 @@ class AuthService:
         except ApiError as error:
             if error.retryable:
                 reason = error.message
-            elif call.metadata("hasleader") == "true" and not is_current:  # its users may be outdated
+            elif call.metadata("hasleader") == "true" and not is_current:  # local users may be stale
                 reason = "this member is behind" if context.replica.leader else NO_LEADER.message
             else:
                 raise
@@ -118,7 +118,7 @@ class AuthService:
         return context.with_header(pb.AuthenticateResponse(token=token), store.revision)
 
     async def _new_token_key(self, call: Call) -> bytes:
-        """Make the key that signs tokens, at the first login after a backup was restored."""
+        """Generate the token signing key, on the first login after a restore from backup."""
         context = self._context
         await context.allow(CommandKind.AUTH, call)
         command = AuthCommand(token_key=secrets.token_bytes(KEY_BYTES))
@@ -183,7 +183,7 @@ class AuthService:
     async def _credentials(
         self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
     ) -> Credentials:
-        """An empty password leaves the user without one."""
+        """Build the credentials for a request. An empty password leaves the user without one."""
         if request.hashedPassword:
             return Credentials(name=request.name, password_hash=decode_hash(request.hashedPassword))
         if is_empty(request.password):
@@ -202,10 +202,10 @@ class AuthService:
         """Propose `command`, and return `response` once it is applied."""
         context = self._context
         await context.allow(CommandKind.AUTH, call)
-        # Also if this member believes that authentication is disabled: these commands could make a root user.
+        # Check even if authentication looks disabled locally: these commands could create a root user.
         await context.access.authorize(call, ROOT_WRITE, may_have_expired=True)
         caller = context.access.describe_caller(call)
-        with logged_if_applied(partial(logger.info, "auth: %s by %s", _described(command), caller)):
+        with logged_if_applied(partial(logger.info, "auth: %s by %s", _describe(command), caller)):
             data = command.SerializeToString()
             revision = revision_of(await context.propose(CommandKind.AUTH, call, command, data=data))
         context.fill_header(response.header, revision)
@@ -247,8 +247,8 @@ class AuthService:
         return context.with_header(pb.AuthRoleListResponse(roles=store.auth.roles), store.revision)
 
     async def _caller_unless_root(self, call: Call) -> User | None:
-        """Admit a read, and wait at the read barrier. Return the caller, who may see only its own user and
-        roles; None if it may see all."""
+        """Admit a read and wait at the read barrier. Return the caller, who may see only their own user and
+        roles, or None if the caller may see everything."""
         context = self._context
         context.admit(call)
         await context.read_barrier(call)
@@ -257,8 +257,8 @@ class AuthService:
         return context.store.auth.users[context.access.user(call, may_have_expired=True)]
 
 
-def _described(command: AuthCommand) -> str:
-    """Return the kind of a command with the names of its user and role, for the log."""
+def _describe(command: AuthCommand) -> str:
+    """Describe a command by its kind, user and role, for logging."""
     [(field, request)] = command.ListFields()
     names = (repr(value) for _, value in request.ListFields() if isinstance(value, str))
     has_no_password = isinstance(request, Credentials) and not request.password_hash

@@ -1,8 +1,8 @@
 """The Snapshot methods of etcdserverpb.Maintenance and quorumlogpb.Maintenance, which stream a backup.
 
-Both send the same backup (kvstore.snapshots.backup). etcd's adds the footer that its clients check. At a busy
-member, etcd's waits for its turn, since its clients do not retry. Ours is refused, and our client tries the
-other members until its timeout.
+Both send the same backup (kvstore.snapshots.backup), but etcd's method adds the footer that its clients
+check. On a busy member, etcd's method queues, since its clients do not retry. quorumlog's method is rejected,
+and the client tries the other members until its timeout.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from kvstore.slices import Idleness
 from kvstore.snapshots.backup import DIGEST_BYTES
 
 BACKUPS_MAX: Final = 4
-"""How many backups may be sent at a time. Each pins the files of the state in which it began."""
+"""The maximum number of concurrent backups. Each pins the files of the state it started from."""
 WAITING_BACKUPS_MAX: Final = 64
-"""How many more may wait. They pin nothing, but few clients would outwait a longer queue."""
+"""The maximum number of queued backups. They pin nothing, but few clients would wait in a longer queue."""
 
 BLOB_BYTES_MAX: Final = 256 * 1024
-"""The limit for etcd's responses. A chunk with a large value may exceed what its clients accept."""
+"""The response size limit of etcd's method. A chunk with a large value may exceed what its clients accept."""
 DATA_BYTES_MAX: Final = 128 * 1024
-"""The limit for ours, so that a client with a low `response_bytes_max` can take a backup."""
+"""The response size limit of quorumlog's method, which suits clients with a low `response_bytes_max`."""
 
 BURST_S: Final = 0.005
-"""How long backups work before they let the event loop run, all of them together."""
+"""The total time that all backups may run before yielding to the event loop."""
 
 
 class BackupService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._turns = asyncio.Semaphore(BACKUPS_MAX)
+        self._slots = asyncio.Semaphore(BACKUPS_MAX)
         self._admitted = 0
-        """How many backups run or wait."""
+        """The number of running and queued backups."""
 
     def methods(self) -> list[StreamMethod]:
         return [
@@ -66,8 +66,8 @@ class BackupService:
     async def etcd_snapshot(
         self, request: rpc_pb2.SnapshotRequest, call: Call
     ) -> AsyncGenerator[Reply, None]:
-        """The size of a backup is unknown until its end. So `remaining_bytes` is a lower bound, which is 0
-        only in the last response. As in etcd, that one holds just the SHA-256."""
+        """Stream a backup in etcd's format. Its size is unknown until the end, so `remaining_bytes` is a
+        lower bound that is 0 only in the last response. As in etcd, that response holds just the SHA-256."""
         last = b""
         async with aclosing(self._pieces(call, has_footer=True, waiting_max=WAITING_BACKUPS_MAX)) as pieces:
             async for piece in pieces:
@@ -81,15 +81,15 @@ class BackupService:
     async def _pieces(
         self, call: Call, *, accepts_version_2: bool = True, has_footer: bool = False, waiting_max: int = 0
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the state as of a moment after the call came in, including all that was acknowledged by then.
-        Any member may be asked."""
+        """Yield the state as of a moment after the call arrived, including all writes acknowledged by then.
+        Any member can serve this."""
         context = self._context
         context.admit(call, for_learners=True)
         if self._admitted >= BACKUPS_MAX + waiting_max:
             raise TOO_MANY_REQUESTS.error()
         self._admitted += 1
         try:
-            async with self._turns:
+            async with self._slots:
                 await context.read_barrier(call)
                 if not accepts_version_2 and context.store.format == FORMAT_WITH_VALUE_FILES:
                     raise ApiError(
@@ -120,12 +120,12 @@ async def paced(
     pieces: AsyncIterator[bytes], running: Callable[[], int], activity: Callable[[], int]
 ) -> AsyncGenerator[bytes, None]:
     """Yield `pieces` in bursts, so that the `running` backups together take about half of the loop's time.
-    While `activity` stays the same, no client waits: then they only let the loop run after each piece.
+    While `activity` is unchanged, no client is waiting, so they merely yield to the loop after each piece.
 
     An empty piece is passed on only at the end of a burst. It serves as a heartbeat, since skipping records
     may take longer than a client waits for a response.
     """
-    began_s = perf_counter()
+    started_s = perf_counter()
     idleness = Idleness(activity)
     async for piece in pieces:
         if piece:
@@ -135,17 +135,17 @@ async def paced(
         if is_idle:
             await asyncio.sleep(0)
         burst_s = BURST_S / running()
-        if now_s - began_s >= burst_s:
+        if now_s - started_s >= burst_s:
             if not piece:
                 yield piece
             if not is_idle:
-                # The last piece has overrun the burst. More than that was a wait for the reader.
-                worked_s = min(now_s - began_s, burst_s + BURST_S)
-                await _rest(worked_s * (2 * running() - 1))
-            began_s = perf_counter()
+                # The last piece overran the burst. Any time beyond that was spent waiting for the reader.
+                worked_s = min(now_s - started_s, burst_s + BURST_S)
+                await _pause(worked_s * (2 * running() - 1))
+            started_s = perf_counter()
 
 
-async def _rest(seconds: float) -> None:
+async def _pause(seconds: float) -> None:
     """Like `asyncio.sleep`, but a busy loop runs one iteration meanwhile, where a timer would take two."""
     end_s = perf_counter() + seconds
     await asyncio.sleep(0)

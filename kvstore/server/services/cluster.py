@@ -1,7 +1,7 @@
-"""etcdserverpb.Cluster and quorumlogpb.Cluster: the members, and how they change.
+"""etcdserverpb.Cluster and quorumlogpb.Cluster: listing members and changing the membership.
 
-Whichever member is asked proposes the change. Only the leader knows whether it is possible, and refuses it if
-not. To the leader URLs are only bytes, so they are checked here first.
+The member that receives a request proposes the change, and the leader rejects it if it is not possible. The
+leader treats URLs as opaque bytes, so they are validated here first.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ TIMEOUT_S_MIN: Final = 0.05
 """The minimum timeout of a change, in case the preceding steps used nearly all the time."""
 
 SECOND_VOTER_S: Final = 0.5
-"""How long the addition of a second voter may take before it is answered although it is not committed."""
+"""How long adding a second voter waits for the commit before responding without it."""
 
 NAME_KEY: Final = "quorumlog-member-name"
-"""Metadata with a percent-encoded name, for which etcd's requests have no field. With an addition it names
-the new member. With MemberList, a member of that name is listed with it even if it has never run. With
-MemberRemove, it names an evicted member."""
+"""The metadata key for a percent-encoded member name, which etcd's requests have no field for. When adding,
+it names the new member. In MemberList, the member with that name is listed by name even if it has never run.
+In MemberRemove, it names an evicted member."""
 
 LEADER_CANNOT_RETIRE: Final = Fault(
     Code.FAILED_PRECONDITION,
@@ -64,7 +64,7 @@ LEADER_CANNOT_RETIRE: Final = Fault(
 )
 
 _Change: TypeAlias = Callable[[float], Awaitable[None]]
-"""Proposes a change, with the seconds that it may take."""
+"""A function that proposes a change, given a timeout in seconds."""
 
 
 class ClusterService:
@@ -72,7 +72,7 @@ class ClusterService:
         self._context = context
         self._change_lock = asyncio.Lock()
         self._unanswered: set[asyncio.Task[None]] = set()
-        """Additions of a second voter, which may continue after their answer."""
+        """Additions of a second voter, which may continue after the response is sent."""
 
     def methods(self) -> list[Method]:
         path = "/etcdserverpb.Cluster/"
@@ -85,10 +85,10 @@ class ClusterService:
             Method("/quorumlogpb.Cluster/MemberReplace", MemberReplaceRequest, self.member_replace),
         ]
 
-    # Methods. As in etcd, no answer has a revision.
+    # Methods. As in etcd, the responses carry no revision.
 
     async def member_list(self, request: MemberListRequest, call: Call) -> MemberListResponse:
-        """List members by id. As in etcd, one that has never run has no name and no client URLs."""
+        """List members by id. As in etcd, a member that has never run has no name and no client URLs."""
         context = self._context
         context.admit(call)
         if request.linearizable:
@@ -101,7 +101,7 @@ class ClusterService:
         return context.with_header(MemberListResponse(members=members))
 
     async def member_add(self, request: MemberAddRequest, call: Call) -> MemberAddResponse:
-        """Add a member, which is to be started afterwards. The answer has its id: see new_member_id."""
+        """Add a member to be started afterwards. The response has its id; see new_member_id."""
         context = self._context
         context.admit(call)
         urls = self._checked_urls(request.peerURLs)
@@ -133,8 +133,8 @@ class ClusterService:
         )
 
     async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
-        """Remove a member permanently, even if the leader has evicted it already. Its process exits when it
-        learns of that."""
+        """Remove a member permanently, even if the leader already evicted it. Its process exits once it
+        learns of the removal."""
         context = self._context
         context.admit(call)
 
@@ -150,8 +150,7 @@ class ClusterService:
         return context.with_header(MemberRemoveResponse(members=self._member_messages(without=request.ID)))
 
     async def member_update(self, request: MemberUpdateRequest, call: Call) -> MemberUpdateResponse:
-        """Tell the others where a member is reached from now on. The member itself must be told to listen
-        there."""
+        """Update a member's peer URLs. The member itself must be reconfigured to listen on them."""
         context = self._context
         context.admit(call)
         urls = self._checked_urls(request.peerURLs)
@@ -167,7 +166,7 @@ class ClusterService:
         return context.with_header(MemberUpdateResponse(members=self._member_messages()))
 
     async def member_promote(self, request: MemberPromoteRequest, call: Call) -> MemberPromoteResponse:
-        """Make a learner that has caught up a voter."""
+        """Promote a caught-up learner to a voter."""
         context = self._context
         context.admit(call)
 
@@ -185,7 +184,7 @@ class ClusterService:
         return context.with_header(MemberPromoteResponse(members=self._member_messages()))
 
     async def member_replace(self, request: MemberReplaceRequest, call: Call) -> MemberReplaceResponse:
-        """Replace a member by a new one, which is to be started afterwards, in one change."""
+        """Replace a member in a single change. The new member is started afterwards."""
         context = self._context
         context.admit(call)
         urls = self._checked_urls(request.peerURLs)
@@ -225,12 +224,11 @@ class ClusterService:
         *,
         voters: Iterable[int] = (),
     ) -> None:
-        """Make `change` if `check` accepts it in the newest configuration. `voters`: who would vote
-        afterwards. Raises ApiError.
+        """Apply `change` if `check` accepts it in the latest configuration. `voters` is the resulting set of
+        voters. Raises ApiError.
 
-        Changes here are made one at a time, so that what was checked still holds. Simultaneous changes at
-        other members are not seen, but if both add a member with the same name and URLs, both members have
-        the same id.
+        This member applies changes one at a time, so that the check stays valid. It cannot see concurrent
+        changes on other members, but two additions with the same name and URLs produce the same id.
         """
         refuse_ack_options(call)
         context = self._context
@@ -260,7 +258,7 @@ class ClusterService:
         if member_id in replica.removed_members:
             name = names.get(member_id, "")
         former = [i for i in replica.removed_members if name and bootstrap.has_name(i, name, names)]
-        # If the machine has rejoined under a new id, a success would be untrue.
+        # If the machine has rejoined under a new id, reporting success would be misleading.
         if not former or any(bootstrap.has_name(i, name, names) for i in replica.members):
             raise MEMBER_NOT_FOUND.error()
         try:
@@ -271,13 +269,13 @@ class ClusterService:
             raise
 
     async def _add_second_voter(self, call: Call, check: Callable[[], None], change: _Change) -> None:
-        """Add a voter to a cluster of one, which is this member.
+        """Add a voter to a cluster whose only voter is this member.
 
-        The change takes effect as soon as it is in the log, so it cannot be committed before the new voter
-        runs. But nobody can start that voter without its id, which is in the answer. Once the change is in
-        the log of the only voter, nobody can undo it, so it is safe to answer. This does not hold before it
-        is proposed: there may be no leader yet, or another addition may be in progress, after which this is
-        an ordinary addition.
+        The change takes effect as soon as it is in the log, so it cannot be committed until the new voter
+        runs. But that voter cannot be started without its id, which is in the response. Once the change is in
+        the only voter's log it cannot be undone, so it is safe to respond. That is not true before it is
+        proposed: there may be no leader yet, or another addition may be in progress, which makes this one an
+        ordinary addition.
         """
         is_proposed = asyncio.Event()
 
@@ -301,13 +299,13 @@ class ClusterService:
             logger.info("the addition of a second voter was not confirmed: %s", task.exception())
 
     def _refused(self, error: ChangeRefused, voters: Iterable[int]) -> ApiError:
-        """Return the error for a refused change. etcd distinguishes two kinds of missing majority: members
+        """Return the error for a rejected change. etcd distinguishes two kinds of missing majority: members
         that were added and never started, and members that are down."""
         if error.refusal is ChangeRefusal.QUORUM_AT_RISK:
             voters = set(voters)
             if sum(map(self._is_started, voters)) < len(voters) // 2 + 1:
                 return NOT_ENOUGH_STARTED.error()
-        if error.refusal is ChangeRefusal.ID_USED:  # not by an addition: this module generates the ids
+        if error.refusal is ChangeRefusal.ID_USED:  # never for an addition, whose id is generated here
             return MEMBER_NOT_FOUND.error()
         return self._context.api_error(error)
 
@@ -318,7 +316,7 @@ class ClusterService:
         return member.incarnation != 0 or member_id in self._context.store.published_members()
 
     def _checked_urls(self, urls: Sequence[str]) -> tuple[str, ...]:
-        """Return peer URLs in the form http://host:port, sorted, as members compare them.
+        """Return peer URLs in the form http://host:port, sorted for comparison between members.
 
         Raises ApiError. etcd accepts no path; here one slash may follow the port.
         """
@@ -330,7 +328,7 @@ class ClusterService:
             raise MEMBER_BAD_URLS.error() from None
 
     def _client_facing_urls(self, urls: Iterable[str]) -> Iterable[str]:
-        """Return peer URLs as clients know them."""
+        """Return peer URLs in the form shown to clients."""
         return map(shown_with_tls, urls) if self._context.settings.has_peer_tls else urls
 
     def _voters(self) -> set[int]:
@@ -351,9 +349,9 @@ class ClusterService:
         return bootstrap.id_with_name(new_id, name) if (name := _name_in(call)) else new_id
 
     def _member_messages(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
-        """Return the members by id. Only those in the configuration: published attributes outlive a member.
-        `added`: one that may not be in it yet. `without`: one that was removed, although this member may not
-        know that yet."""
+        """Return the members in the configuration, sorted by id. Published attributes outlive a member, so
+        they do not determine the list. `added` is included and `without` is excluded, even if this member
+        has not applied the change yet."""
         published = self._context.store.published_members()
         listed = []
         for member_id, info in self._context.replica.members.items():
@@ -377,17 +375,16 @@ def _name_in(call: Call) -> str:
 def new_member_id(
     peer_urls: Sequence[str], cluster_id: int, members: Sequence[int], removed: Sequence[int]
 ) -> int:
-    """Return an id that no member ever had. As in etcd it is the first 8 bytes of a SHA-1, but of the present
-    and past members instead of the time.
+    """Return an id that was never used. As in etcd, it is the first 8 bytes of a SHA-1, but the hash covers
+    the current and past members instead of the time.
 
-    An addition may be retried while the first one, of unknown outcome, may still be committed. Then it has
-    the same id and is refused. With another id it would add a second member with the same URLs.
+    An addition may be retried while the first attempt can still be committed. The retry then has the same id
+    and is rejected. With a different id, it would add a second member with the same URLs.
     """
     text = repr((list(peer_urls), cluster_id, list(members), list(removed))).encode()
     return int.from_bytes(hashlib.sha1(text, usedforsecurity=False).digest()[:8]) or 1
 
 
 def shown_with_tls(peer_url: str) -> str:
-    """Return a peer URL with https. The configuration has http in all of them: the scheme means nothing to
-    members."""
+    """Return a peer URL with https. The configuration always stores http, since members ignore the scheme."""
     return peer_url.replace("http:", "https:", 1)

@@ -1,6 +1,6 @@
-"""Finds members whose state has diverged from that of the others, by the hashes that they have published.
+"""Compares published state hashes to find members whose state has diverged.
 
-kvstore.tasks.state_comparison makes them publish these.
+kvstore.tasks.state_comparison makes the members publish the hashes.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ class Differences(NamedTuple):
     """The ids of the members whose states have diverged."""
 
     wrong: frozenset[int] = frozenset()
-    """Members whose state differs from that of a majority."""
+    """Members whose state differs from the majority's."""
     undecided: frozenset[int] = frozenset()
-    """Members whose states differ from each other, where no state has a majority."""
+    """Members whose states differ from each other when no state has a majority."""
 
     def describe(self, member: int) -> str:
-        """Describe what is wrong with the state of a member that is `wrong` or `undecided`."""
+        """Describe the problem with a `wrong` or `undecided` member's state."""
         if member in self.wrong:
             return "its state differs from that of the majority of the members"
         return "the members' states differ, and none of them is that of a majority"
 
 
 def differences(published: Mapping[int, PublishRequest], members: Collection[int]) -> Differences:
-    """Return the members whose state differs from the others', by their published hashes."""
+    """Return the members whose state differs from the others', according to their published hashes."""
     participants = [record for member, record in published.items() if member in members and record.compared]
     answers = [record for record in participants if not is_unfinished(record)]
     unfinished = Counter(record.compared for record in participants if is_unfinished(record))

@@ -1,13 +1,13 @@
-"""Wraps the handlers of methods, so that they run only for callers that meet the rules in access_rules.py.
+"""Wraps method handlers so that they run only for callers that meet the rules in access_rules.py.
 
-A stream is checked when it opens, and again after each change of users or roles. Once open, it outlasts the
+A stream is checked when it opens, and again after each change to users or roles. Once open, it outlasts the
 expiry of its token. A watch stream that fails the first check stays open, too (`RefusedWatches`).
 
-A client that cannot renew its lease loses its locks while it may still be working. So renewals accept more
-than other requests do, always within the user's current permissions:
+A client that cannot renew its lease loses its locks while it may still be working. Renewals therefore accept
+more credentials than other requests do, always within the user's current permissions:
 
     an expired token            renews any lease
-    a token of an old password  renews the leases that the same open stream has renewed before
+    an old password's token     renews the leases that the same open stream has renewed before
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from kvstore.validation import check_txn
 logger = logging.getLogger(__name__)
 
 HINT_INTERVAL_S: Final = 600.0
-"""How often the log names the setting that would allow an anonymous request. Such clients retry forever."""
+"""The interval between log hints about allowing an anonymous request. Such clients retry forever."""
 
 IDLE_STREAMS_MAX: Final = 10_000
-"""How many such streams a member keeps open, since anybody can open them. One more ends the stream that has
-been idle the longest, so that a new one always gets its response."""
+"""The maximum number of idle, unauthenticated watch streams, which anyone can open. At the limit, a new
+stream evicts the longest-idle stream, so that it always gets its response."""
 
 
 class Guards:
@@ -53,11 +53,11 @@ class Guards:
         self._hinted_s: dict[str, float] = {}
 
     def guard(self, method: AnyMethod) -> AnyMethod:
-        """Return `method` with its rule enforced. `Method.fast_path` must check by itself."""
-        found = RULES[method.path]
-        if found is None or method.path in self._open_paths:
+        """Return `method` with its rule enforced. `Method.fast_path` must do its own checks."""
+        entry = RULES[method.path]
+        if entry is None or method.path in self._open_paths:
             return method
-        rule: Rule = (lambda request: found) if isinstance(found, Required) else found
+        rule: Rule = (lambda request: entry) if isinstance(entry, Required) else entry
         if isinstance(method, Method):
             return self._guard_unary(method, rule)
         if isinstance(method, StreamMethod):
@@ -73,7 +73,7 @@ class Guards:
             auth = self._store.auth
             if not access.is_open:
                 await self._authenticate(method, call)
-                if isinstance(request, TxnRequest):  # its rule takes time for each operation
+                if isinstance(request, TxnRequest):  # the rule's cost grows with the operations
                     check_txn(request, self._max_txn_ops)
                 required = rule(request)
                 if precondition := await access.check_optimistically(call, required):
@@ -155,7 +155,7 @@ class Guards:
         return method._replace(handler=handler)
 
     async def _authenticate(self, method: AnyMethod, call: Call, *, may_have_expired: bool = False) -> None:
-        """Return if the caller is a user. Raises ApiError."""
+        """Raise ApiError unless the caller is a valid user."""
         authorize = self._access.authorize_unary if isinstance(method, Method) else self._access.authorize
         try:
             await authorize(call, USER_READ, may_have_expired=may_have_expired)
@@ -178,18 +178,18 @@ class Guards:
 
 
 class _Renewer:
-    """The caller of one stream of renewals."""
+    """The authorization state of one renewal stream."""
 
     def __init__(self, store: Store, access: Access, call: Call) -> None:
         self._store = store
         self._access = access
         self._call = call
         self._account: Account | None = None
-        """Who the caller was when its credentials were last accepted."""
+        """The caller's account when its credentials were last accepted."""
         self._renewed: set[int] = set()
 
     async def authorize(self, lease_id: int, required: Required) -> None:
-        """Return if the caller may renew the lease. Raises ApiError."""
+        """Raise ApiError unless the caller may renew the lease."""
         with suppress(ApiError):
             return await self._check(lease_id, required)
         await self._access.catch_up()
@@ -208,8 +208,8 @@ class _Renewer:
             raise PERMISSION_DENIED.error()
 
     def record(self, response: LeaseKeepAliveResponse) -> None:
-        """Remember a lease that was renewed. Clients do not say when they abandon one, so forget those that
-        have ended once they are the majority."""
+        """Record a renewed lease. Clients do not report abandoned leases, so ended leases are pruned once
+        they make up the majority."""
         leases = self._store.leases
         if response.TTL and self._account is not None:
             self._renewed.add(response.ID)
@@ -218,27 +218,27 @@ class _Renewer:
 
 
 class RefusedWatches:
-    """Serves the watch streams of callers that are not authenticated.
+    """Serves the watch streams of unauthenticated callers.
 
     As in etcd, the stream stays open, and each create request gets a response that is both `created` and
-    `canceled`, with the error as its reason. jetcd logs in again only after such a response: it takes the
-    status UNAUTHENTICATED as final. It then half-closes the stream, and resumes the watch on another one
-    after half a second. So a half-closed stream ends at once: jetcd would take a later end for a failure of
-    the resumed watch, resume that a second time, and get each event twice.
+    `canceled`, with the error as its reason. jetcd logs in again only after such a response; it treats the
+    status UNAUTHENTICATED as final. It then half-closes the stream, and resumes the watch on a new stream
+    after half a second. A half-closed stream must therefore end immediately. Otherwise jetcd would mistake
+    the end for a failure of the resumed watch, resume it again, and get each event twice.
 
-    A JSON client can send nothing more, so its stream ends with the error after the first refusal.
+    A JSON client can send nothing more, so its stream ends with the error after the first rejection.
     """
 
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._idle: OrderedDict[asyncio.Timeout, None] = OrderedDict()
-        """The timeout that ends each stream which waits for a request, oldest first."""
+        """The timeout of each stream that is waiting for a request, oldest first."""
 
     async def serve(
         self, method: BidiMethod, requests: AsyncIterator[WatchRequest], call: Call, error: ApiError
     ) -> AsyncGenerator[Reply, None]:
-        """Refuse the watches of a call whose authentication has failed with `error`. If it succeeds at a
-        later create request, as after `auth disable`, `method` serves the rest of the call."""
+        """Reject the watches of a call that failed authentication with `error`. If authentication succeeds
+        on a later create request, as after `auth disable`, `method` serves the rest of the call."""
         while True:
             request = await self._next_create(requests, error)
             try:
@@ -274,7 +274,7 @@ class RefusedWatches:
         raise reconnect_error(error)
 
 
-async def _chained(first: WatchRequest, rest: AsyncIterator[WatchRequest]) -> AsyncIterator[WatchRequest]:
+async def _chained(first: WatchRequest, others: AsyncIterator[WatchRequest]) -> AsyncIterator[WatchRequest]:
     yield first
-    async for request in rest:
+    async for request in others:
         yield request

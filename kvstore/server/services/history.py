@@ -1,4 +1,4 @@
-"""quorumlogpb.History: answers questions about the history that etcd's API cannot. It names no key."""
+"""quorumlogpb.History: history queries that etcd's API does not offer. Responses reveal no keys."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvstore.server.requests.context import ApiContext
 from kvstore.slices import Sliced
 
 _EVENTS_AT_ONCE = 256
-"""Events that are checked between two yield points."""
+"""The number of events checked between yield points."""
 
 
 class HistoryService:
@@ -55,10 +55,10 @@ def _allows_all_keys(allows: Callable[[bytes], bool], revision: int, view: View)
     if revision <= max(view.compact_revision, 0):
         raise COMPACTED.error()
     for records in event_records(view.without_values(), revision, revision - 1):
-        for passed, (_, event) in enumerate(records, 1):
+        for checked, (_, event) in enumerate(records, 1):
             if not allows(key_of_event(event)):
                 return False
-            if not passed % _EVENTS_AT_ONCE:
+            if not checked % _EVENTS_AT_ONCE:
                 yield
         yield
     return True

@@ -1,8 +1,8 @@
 """etcdserverpb.KV, and its writes in quorumlogpb.Sessions.
 
-This is the general path, which can serve any request. Small ones usually take the fast path in fast_path.py.
+This general path can serve any request, but small requests usually take the fast path in fast_path.py.
 The two differ only in how they check a request and wait: both propose small writes through write_batches.py,
-and answer through responses.py.
+and respond through responses.py.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ from kvstore.validation import (
 )
 
 THREADED_JOIN_BYTES: Final = 4 * 1024 * 1024
-"""A response of this size is joined in a thread, where `bytes.join` releases the GIL."""
+"""A response of at least this size is joined in a thread, where `bytes.join` releases the GIL."""
 
 STREAM_PAGE_KEYS: Final = 2048
-"""The most keys in a message of RangeStream, which is encoded without yielding to the event loop."""
+"""The maximum keys per RangeStream message, which is encoded without yielding to the event loop."""
 
 
 class KvService:
@@ -87,7 +87,7 @@ class KvService:
         request_type: type[Message],
         write: Callable[..., Awaitable[Reply]],
     ) -> tuple[Method, Method]:
-        """Return etcd's method for a kind of write, and the same in a session."""
+        """Return etcd's method for a kind of write, and its session variant."""
 
         def in_session(request: Message, call: Call) -> Awaitable[Reply]:
             self._context.admit(call)
@@ -127,7 +127,7 @@ class KvService:
         context = self._context
         await self._begin_read(request, call)
         if is_plain_get(request):
-            with suppress(ValueUnavailable):  # `store.range` waits for its repair
+            with suppress(ValueUnavailable):  # `store.range` waits for the value's repair
                 return get_response(context, request.key)
         hidden = context.access.hidden_from(call)
         if not request_span(request.key, request.range_end).overlaps(hidden):
@@ -147,9 +147,9 @@ class KvService:
         return b"".join(parts)
 
     async def range_stream(self, request: RangeRequest, call: Call) -> AsyncGenerator[Reply, None]:
-        """Answer as `range` does, in pages of one revision. Only the last has the header, `count` and `more`.
+        """Like `range`, but in pages at one revision. Only the last page has the header, `count` and `more`.
 
-        Nothing is pinned while the client reads. So a compaction can end the stream, as in etcd.
+        Nothing is pinned while the client reads, so a compaction can end the stream, as in etcd.
         """
         context = self._context
         check_range_stream(request)
@@ -177,7 +177,7 @@ class KvService:
         yield reply
 
     def _small_range(self, request: RangeRequest) -> Sliced[bytes | None]:
-        """Answer at once if possible. As sliced work, a burst of these shares the loop with all else."""
+        """Serve a small range directly if possible. It is sliced so that bursts do not starve the loop."""
         yield from ()
         return small_range_response(self._context, request.SerializeToString())
 
@@ -206,7 +206,7 @@ class KvService:
         return context.with_header(await share.run(lambda: context.store.txn(request, share)))
 
     async def _write(self, kind: CommandKind, request: Message, call: Call, tag: bytes) -> Reply:
-        """Propose a checked write, and return its response. `tag`: that of its session, if it has one."""
+        """Propose a checked write and return its response. `tag` is its session tag, if any."""
         context = self._context
         result = await context.propose(kind, call, request, tag=tag)
         if isinstance(result, DeferredDelete):
@@ -219,8 +219,8 @@ class KvService:
         return write_response(context, kind, result)
 
     async def compact(self, request: CompactionRequest, call: Call) -> CompactionResponse:
-        """Compact the history below a revision. With `physical`, answer when it is gone from this member's
-        disk, however long that takes. The client's deadline ends the wait, not the removal."""
+        """Compact the history below a revision. With `physical`, respond once it is removed from this
+        member's disk, however long that takes. The client's deadline ends the wait, not the removal."""
         context = self._context
         context.admit(call)
         try:

@@ -1,6 +1,6 @@
 """etcdserverpb.Lease: LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive, LeaseLeases.
 
-Every member answers every call. kvstore.mvcc.leases has the rules.
+Any member can serve any call. The rules are in kvstore.mvcc.leases.
 """
 
 from __future__ import annotations
@@ -36,31 +36,30 @@ from kvstore.server.requests.dispatch import as_api_error
 from raft import RaftError
 
 RENEWALS_MAX: Final = 1024
-"""How many renewals of one stream may be in flight. A client may renew thousands of leases on a single
-stream."""
+"""The maximum renewals in flight per stream. A client may renew thousands of leases on a single stream."""
 
 LEASES_AT_ONCE_MAX: Final = 1000
-"""How many leases a command renews. Applying it takes a few milliseconds."""
+"""The maximum leases renewed by one command. Applying such a command takes a few milliseconds."""
 
 FEW_RENEWALS: Final = 4
-"""While no more than this many are in flight, a renewal waits for no other."""
+"""Up to this many renewals in flight, a renewal does not wait for others."""
 
 LINGER_S: Final = 0.001
-"""The pause after a batch while many are in flight. More are likely to follow, and a round of replication
-costs far more than a renewal in it."""
+"""The pause after a batch while many renewals are in flight. More are likely to follow, and a replication
+round costs far more than an extra renewal in it."""
 
 PATIENCE_S: Final = 0.005
-"""How long the leader may hold back such a batch, so that all members share a round."""
+"""How long the leader may hold back a large batch, so that all members share a round."""
 
 BATCH_WAIT_S_MAX: Final = 0.5
-"""The longest that renewals wait for the previous command: a fraction of the shortest lease."""
+"""The maximum time that renewals wait for the previous command: a fraction of the shortest lease."""
 
 
 class LeaseService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._ttl_s_min = math.ceil(1.5 * context.settings.election_timeout_s)
-        """The shortest time to live, as in etcd. A shorter lease could not outlive a change of the leader."""
+        """The minimum TTL, as in etcd. A shorter lease could not outlive a leader change."""
         self._renewals = Renewals(context.replica, context.write_timeout_s)
 
     def methods(self) -> list[AnyMethod]:
@@ -86,7 +85,7 @@ class LeaseService:
     async def revoke(self, request: LeaseRevokeRequest, call: Call) -> LeaseRevokeResponse:
         context = self._context
         context.admit(call)
-        if not await self._are_there_leases(call):
+        if not await self._leases_enabled(call):
             raise LEASE_NOT_FOUND.error()
         command = LeaseCommand(revoke=request.ID)
         revision = await context.propose_idempotent(CommandKind.LEASE, call, command, LEASE_NOT_FOUND)
@@ -95,7 +94,7 @@ class LeaseService:
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], call: Call
     ) -> AsyncGenerator[Reply, None]:
-        """Renew leases, and answer in the order of the requests. Ends when the client ends its requests."""
+        """Renew leases and respond in request order, until the client half-closes the stream."""
         self._context.admit(call)
         in_flight: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None] = asyncio.Queue(RENEWALS_MAX)
         reader = asyncio.create_task(self._read_renewals(requests, in_flight, call))
@@ -117,10 +116,10 @@ class LeaseService:
         in_flight: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None],
         call: Call,
     ) -> None:
-        """Begin each renewal as it comes in, and put it into `in_flight`. None follows the last one."""
+        """Start each renewal as it arrives and queue it in `in_flight`. Queue None after the last one."""
         try:
             async for request in requests:
-                if await self._are_there_leases(call):
+                if await self._leases_enabled(call):
                     renewal = self._renewals.begin(request.ID)
                 else:
                     renewal = asyncio.get_running_loop().create_future()
@@ -154,8 +153,8 @@ class LeaseService:
             response.leases.add(ID=lease_id)
         return response
 
-    async def _are_there_leases(self, call: Call) -> bool:
-        """Return whether the log may hold commands about leases. If leases exist but those commands are not
+    async def _leases_enabled(self, call: Call) -> bool:
+        """Return whether the log may contain lease commands. If leases exist but those commands are not
         allowed yet, allow them, or raise ApiError."""
         context = self._context
         if CommandKind.LEASE in context.replica.command_kinds:
@@ -173,21 +172,21 @@ class Renewal(NamedTuple):
     revision: int
     """The revision of the store when the lease was renewed."""
     ttl_s: int
-    """0: there is no such lease."""
+    """The lease's TTL, or 0 if it does not exist."""
 
 
 class Renewals:
-    """Batches lease renewals into commands of the log. All methods run on the event loop's thread.
+    """Batches lease renewals into log commands. All methods run on the event loop's thread.
 
-    While few renewals are in flight, they are proposed as writes are: those of one iteration of the event
-    loop together, in the next one. They overtake the writes that are queued at this member, so that overload
-    seldom ends a lease.
+    While few renewals are in flight, they are proposed like writes: those from one event loop iteration are
+    proposed together in the next. They overtake the writes queued on this member, so that overload rarely
+    makes a lease expire.
 
-    Once many are in flight, further ones accumulate until the last command has ended, and the next command
-    takes them all. So a hundred thousand leases cost few entries. Such a batch may also wait a few
-    milliseconds for further renewals, and for those of other members, since leases last for seconds. A
-    command may be lost on its way to the leader. Then the next one is sent after `BATCH_WAIT_S_MAX`, so that
-    this costs no other client its lease.
+    Once many are in flight, new renewals accumulate until the previous command completes, and the next
+    command carries them all, so a hundred thousand leases need few entries. Since leases last for seconds,
+    such a batch may also wait a few milliseconds for more renewals, including other members'. If a command is
+    lost on its way to the leader, the next is sent after `BATCH_WAIT_S_MAX`, so that other clients keep their
+    leases.
     """
 
     def __init__(self, replica: Replica, timeout_s: Callable[[], float]) -> None:
@@ -200,7 +199,7 @@ class Renewals:
         self._next_batch: asyncio.TimerHandle | None = None
         """Set while the next command waits for the one in flight."""
         self._in_flight: set[asyncio.Task[None]] = set()
-        """The commands in flight. Each ends after `timeout_s` at most, so there are few."""
+        """The commands in flight. Each completes within `timeout_s`, so there are few."""
         self._renewals_in_flight = 0
 
     def begin(self, lease_id: int) -> asyncio.Future[Renewal]:
@@ -220,8 +219,7 @@ class Renewals:
             task.add_done_callback(self._in_flight.discard)
 
     async def _run_batch(self) -> None:
-        """Renew the queued leases. If many are in flight, the next batch begins only when this one has ended,
-        or is overdue."""
+        """Renew the queued leases. Under load, the next batch waits until this one completes or is late."""
         batch = [each for each in self._waiting[:LEASES_AT_ONCE_MAX] if not each[1].done()]
         del self._waiting[:LEASES_AT_ONCE_MAX]
         if not batch or self._renewals_in_flight + len(batch) <= FEW_RENEWALS:
@@ -244,7 +242,7 @@ class Renewals:
         except Exception as error:
             failure = error if isinstance(error, ApiError) else as_api_error("a renewal of leases", error)
             for _, future in batch:
-                if not future.done():  # its client may have gone
+                if not future.done():  # its client may have disconnected
                     future.set_exception(_copy(failure))
             return
         finally:
@@ -271,5 +269,5 @@ class Renewals:
 
 
 def _copy(error: ApiError) -> ApiError:
-    """Return a copy of an error, so that each client's has a traceback of its own."""
+    """Copy an error, so that each client gets a separate traceback."""
     return ApiError(error.code, error.message, applied=error.applied, retryable=error.retryable)

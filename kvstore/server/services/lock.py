@@ -43,7 +43,7 @@ class LockService:
         ]
 
     async def lock(self, request: LockRequest, call: Call) -> LockResponse:
-        """Answer when the caller has the lock, however long that takes."""
+        """Respond once the caller holds the lock, however long that takes."""
         self._context.admit(call)
         candidate = await self._candidates.join(request.name, request.lease, b"", call)
         revision = await self._candidates.wait_for_turn(request.name, candidate, call)
@@ -73,7 +73,7 @@ class ElectionService:
         ]
 
     async def campaign(self, request: CampaignRequest, call: Call) -> CampaignResponse:
-        """Answer when the caller is elected, however long that takes."""
+        """Respond once the caller is elected, however long that takes."""
         self._context.admit(call)
         candidate = await self._candidates.join(request.name, request.lease, request.value, call)
         revision = await self._candidates.wait_for_turn(request.name, candidate, call)
@@ -115,8 +115,7 @@ class ElectionService:
         return self._context.with_header(LeaderResponse(kv=leader), revision)
 
     async def observe(self, request: LeaderRequest, call: Call) -> AsyncGenerator[Reply, None]:
-        """Stream each leader and its value. Changes in quick succession are coalesced: only the last is
-        sent."""
+        """Stream each leader and its value. Rapid changes are coalesced, so only the last is sent."""
         self._context.admit(call)
         await self._context.read_barrier(call)
         sent_revision = 0

@@ -1,22 +1,22 @@
 """The wait queue of a lock or an election: its candidates, in order of arrival.
 
 A candidate here is a client, not a Raft candidate. Locks and elections work alike: each candidate puts a key
-under a name, with a lease, and the oldest key wins. That is how etcd's clients do it, so they interoperate
+under a name, with a lease, and the oldest key wins. etcd's clients use the same scheme, so they interoperate
 with these services.
 
-A candidate waits only for the one before it, and checks again when that key is gone. So releasing a lock with
-a thousand candidates wakes one of them, not a thundering herd. A candidate also wakes when its own key is
-deleted with its lease.
+A candidate waits only for its predecessor, and checks again when that key is deleted. Releasing a lock with a
+thousand candidates therefore wakes just one, not a thundering herd. A candidate also wakes when its own key
+is deleted with its lease.
 
-A call that fails or is cancelled must not leave its key in the queue. But calls with the same lease share a
-key, and another of them may hold the lock. Each call puts the key once, so the key's version counts them. The
-key is deleted only if that equals the number of its calls that have failed at this member. If this member
-stops first, the key stays, and its client may retry elsewhere. So, as in etcd, cancelling the latest call of
-a key also deletes it, but only while it is behind another key and nobody else waits with it here.
+A failed or cancelled call must not leave its key in the queue. However, calls with the same lease share a
+key, and one of them may hold the lock. Each call puts the key once, so the key's version counts the calls.
+The key is deleted only if its version equals the number of its calls that failed on this member. If this
+member stops first, the key remains and the client may retry elsewhere. Therefore, as in etcd, cancelling a
+key's latest call also deletes the key, but only while it is behind another key and has no other local waiter.
 
-The txn that puts a key also counts the queue, so a free lock takes one write. A waiter follows this member's
-own state, since no key can get ahead of it. Only when its turn has come does it ask the leader, because its
-own key may be gone by then.
+The txn that puts a key also counts the queue, so acquiring a free lock takes one write. A waiter follows this
+member's local state, since no key can overtake it. It checks with the leader only when it reaches the front,
+because its own key may have been deleted by then.
 
 Under an ack policy, a candidate wins only once the policy is met for the deletion of the keys before it.
 Otherwise a failover to the second site could bring back the previous holder.
@@ -58,16 +58,16 @@ from raft import AcksMissing, PolicyUnmet, ProposalTooLarge, RaftError, Stopping
 logger = logging.getLogger(__name__)
 
 SESSION_TTL_S: Final = 60
-"""The time to live of the lease for a candidate that has none of its own, as in etcd."""
+"""The TTL of the lease granted to a candidate that supplies none, as in etcd."""
 
 OUTCOME_S_MAX: Final = 60.0
-"""How long after a call has timed out this member still finds out whether its key was put."""
+"""How long this member keeps waiting for the outcome of a put after its call times out."""
 BACKOFF_S: Final = 0.25
 FAILED_KEYS_MAX: Final = 10_000
-"""For how many keys failed calls are counted. Beyond that the oldest is forgotten, and stays in its queue."""
+"""The number of keys whose failed calls are counted. Any older key is forgotten and stays queued."""
 
 EXPIRED: Final = Fault(Code.UNKNOWN, "mutex: session is expired")
-_STAYS: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
+_KEY_MAY_STAY: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Candidate:
     """The create revision of the key: the fencing token."""
     lease_id: int
     joined: int = field(compare=False)
-    """The revision at which this call has put the key. The candidates of all calls of one key are equal."""
+    """The revision at which this call put the key. Calls that share a key have equal candidates."""
     was_alone: bool = field(compare=False)
     """Whether the queue had no other key at that revision."""
 
@@ -93,24 +93,24 @@ class Candidates:
 
     async def join(self, name: bytes, lease_id: int, value: bytes, call: Call) -> Candidate:
         """Become a candidate, with `value`. An existing candidate with this lease keeps its position in the
-        queue. If the call fails or is cancelled, a key that it has created is removed again."""
+        queue. If the call fails or is cancelled, any key that it created is removed."""
         context = self._context
         if not lease_id:
             lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
         if not context.replica.leader:
-            await context.read_barrier(call)  # so that a call without a leader has certainly put nothing
+            await context.read_barrier(call)  # so that a call without a leader is guaranteed to put nothing
         put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
         is_new = Compare(key=put.key, target=Compare.VERSION, version=0)
         count = _for_queue(name, RangeRequest(count_only=True))
         ops = [RequestOp(request_put=put), RequestOp(request_range=count)]
-        # In two steps, so that a retry which fails like the call before it does not touch that call's key.
+        # Use two steps, so that a retry that fails like the previous call does not touch that call's key.
         candidate = await self._try_put(TxnRequest(compare=[is_new], success=ops), call)
         candidate = candidate or await self._try_put(TxnRequest(success=ops), call)
         assert candidate is not None
         return candidate
 
     async def _try_put(self, txn: TxnRequest, call: Call) -> Candidate | None:
-        """Return None if a condition is false. The write outlives the call, to learn what to remove."""
+        """Put the key; return None if a condition fails. The write outlives the call, to allow cleanup."""
         context, put = self._context, txn.success[0].request_put
         call_s, outcome_s = context.write_timeout_s(call), context.write_timeout_s() + OUTCOME_S_MAX
         joining = asyncio.create_task(
@@ -126,15 +126,14 @@ class Candidates:
             raise
 
     async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
-        """Execute a transaction that writes. Raises ApiError."""
+        """Execute a write txn. Raises ApiError."""
         done = await self._context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString())
         assert isinstance(done, TxnResponse)
         return done
 
     async def wait_for_turn(self, name: bytes, candidate: Candidate, call: Call) -> int:
-        """Wait until the candidate is first in the queue, and return the revision at which it was. If the
-        call is cancelled meanwhile, the candidate leaves the queue. Raises ApiError, also if its lease has
-        expired."""
+        """Wait until the candidate is first in the queue, and return that revision. If the call is cancelled,
+        the candidate leaves the queue. Raises ApiError, for example if the lease expired."""
         if candidate.was_alone and self._is_queued(candidate):
             return candidate.joined
         request = RangeRequest(
@@ -155,7 +154,7 @@ class Candidates:
                         return revision
                     continue
                 with self.waits.on(*(kv.key for kv in newest)) as changed:
-                    if all(map(self._is_there, newest)):
+                    if all(map(self._exists, newest)):
                         await changed.wait()
         except BaseException as error:
             gives_up = isinstance(error, asyncio.CancelledError) and self._waiting_calls[candidate] == 1
@@ -167,8 +166,8 @@ class Candidates:
                 del self._waiting_calls[candidate]
 
     async def _is_confirmed(self, candidate: Candidate, call: Call) -> bool:
-        """Catch up with the leader, and return whether the candidate is still there. Under an ack policy, do
-        so with a write that changes nothing, and return False if that misses the policy. Raises ApiError."""
+        """Catch up with the leader, and return whether the candidate is still queued. Under an ack policy,
+        use a no-op write for this, and return False if it does not meet the policy. Raises ApiError."""
         replica = self._context.replica
         if not ack_wait_s(replica):
             await self._context.read_barrier(call)
@@ -185,22 +184,22 @@ class Candidates:
         return self._is_queued(candidate)
 
     async def first(self, name: bytes) -> tuple[KeyValue | None, int]:
-        """Return the first candidate as this member knows it, and the revision."""
+        """Return the first candidate in the local state, and the revision."""
         request = RangeRequest(sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND, limit=1)
-        found, revision = await self._range(name, request)
-        return (found[0] if found else None), revision
+        kvs, revision = await self._range(name, request)
+        return (kvs[0] if kvs else None), revision
 
     async def _range(self, name: bytes, request: RangeRequest) -> tuple[list[KeyValue], int]:
-        found = await self._context.store.range(_for_queue(name, request))
-        kvs = [KeyValue() for _ in found.items]
-        for kv, (key, stored) in zip(kvs, found.items, strict=True):
+        result = await self._context.store.range(_for_queue(name, request))
+        kvs = [KeyValue() for _ in result.items]
+        for kv, (key, stored) in zip(kvs, result.items, strict=True):
             fill_kv(kv, key, stored)
-        return kvs, found.revision
+        return kvs, result.revision
 
     def _is_queued(self, candidate: Candidate) -> bool:
-        return self._is_there(KeyValue(key=candidate.key, create_revision=candidate.revision))
+        return self._exists(KeyValue(key=candidate.key, create_revision=candidate.revision))
 
-    def _is_there(self, kv: KeyValue) -> bool:
+    def _exists(self, kv: KeyValue) -> bool:
         stored = self._context.store.get_nowait(kv.key)
         return stored is not None and unpack_header(stored)[0] == kv.create_revision
 
@@ -215,17 +214,17 @@ class Candidates:
         except ApiError as error:
             if not isinstance(error.__cause__, PolicyUnmet):
                 if error.applied != "no":
-                    logger.info(_STAYS, error)
+                    logger.info(_KEY_MAY_STAY, error)
                 return
             done = error.__cause__.result
         if candidate := _candidate(put, done):
             await self._leave(candidate)
 
     async def _leave(self, candidate: Candidate, behind: KeyValue | None = None) -> None:
-        """Count a failed call, and delete its key if no other call has put it. Retry while the cluster takes
-        no writes. No call can join meanwhile, so the retries do not pile up.
+        """Count a failed call, and delete its key if no other call put it. Retry while the cluster accepts no
+        writes. No call can join meanwhile, so the retries do not pile up.
 
-        `behind`: while this key exists, only a later call keeps the candidate's key.
+        While the key `behind` exists, only a later call prevents the deletion.
         """
         context, failed, key = self._context, self._failed_calls, candidate.key
         failed[candidate] += 1
@@ -248,7 +247,7 @@ class Candidates:
                     del failed[candidate]
                 return
             except (Stopping, ProposalTooLarge, ApiError) as error:
-                logger.info(_STAYS, error)
+                logger.info(_KEY_MAY_STAY, error)
                 return
             except RaftError:
                 await asyncio.sleep(BACKOFF_S)
@@ -261,7 +260,7 @@ def _delete_if(key: bytes, *conditions: Compare) -> TxnRequest:
 
 
 def _candidate(put: PutRequest, done: object) -> Candidate | None:
-    """Return the candidate that `put` has made, if any, given the result of its txn."""
+    """Return the candidate that `put` created, if any, given the result of its txn."""
     assert isinstance(done, TxnResponse)
     if not done.succeeded:
         return None
@@ -278,23 +277,22 @@ def _for_queue(name: bytes, request: RangeRequest) -> RangeRequest:
 
 
 def prefix_of(name: bytes) -> bytes:
-    """Return what the keys of all candidates begin with."""
+    """Return the key prefix of all candidates."""
     return name + b"/"
 
 
 class Waits:
-    """Wakes those who wait for a change of certain keys, or of any candidate below a prefix."""
+    """Notifies waiters of changes to specific keys, or to any candidate under a prefix."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._waiting: dict[bytes, set[asyncio.Event]] = {}
-        """By key or prefix."""
+        """The waiters' events, by key or prefix."""
         self._unfollow: Callable[[], None] | None = None
 
     @contextmanager
     def on(self, *names: bytes) -> Iterator[asyncio.Event]:
-        """Return an event that is set when one of them changes from now on. Spurious wake-ups are
-        possible."""
+        """Yield an event that is set when any of `names` changes. Spurious wake-ups are possible."""
         changed = asyncio.Event()
         if self._unfollow is None:
             self._unfollow = self._store.feed.follow_groups(self._receive)

@@ -50,7 +50,7 @@ from raft import NodeStatus, NotLeader, RaftError
 logger = logging.getLogger(__name__)
 
 SLOW_S: Final = 0.5
-"""A disk or a member that is slower than this is mentioned in the status. etcd's alerts begin there too."""
+"""The status reports any disk or member slower than this. etcd's alerts use the same threshold."""
 
 OUTPACED: Final = (
     "cannot catch up: it gets one snapshot after another, because the log that it needs next outgrows "
@@ -80,13 +80,13 @@ class MaintenanceService:
         ]
 
     async def status(self, request: StatusRequest, call: Call) -> StatusResponse:
-        """Describe this member without asking the others: so it answers without a quorum too."""
+        """Report this member's status. No other member is contacted, so this works without a quorum."""
         context = self._context
         status = context.replica.status()
         lost = []
         try:
             size = context.store.size_bytes()
-        except OSError:  # open files work on without their directory
+        except OSError:  # open files keep working after their directory is lost
             size, lost = 0, [DISK_LOST]
         response = StatusResponse(
             version=etcd_version(context),
@@ -104,8 +104,8 @@ class MaintenanceService:
         )
         if context.store.format != FORMAT_WITH_VALUE_FILES:
             response.storageFormatObstacle = context.store.format_obstacle or ""
-        for member, why in status.unreached.items():
-            response.unreached.add(ID=member, reason=why)
+        for member, reason in status.unreached.items():
+            response.unreached.add(ID=member, reason=reason)
         response.errors.extend([*_status_errors(status), *lost, *context.store.damage.status_lines()])
         published = {} if context.store.is_lost else context.store.published_members()
         response.errors.extend(_delays(status, {i: member.name for i, member in published.items()}))
@@ -113,9 +113,9 @@ class MaintenanceService:
             name = published[member].name if member in published else f"{member:x}"
             response.errors.append(f"{name}: no space for new writes: {describe_shortage(shortage)}")
         if published:
-            found = differences(published, context.replica.members)
-            for member in sorted(found.wrong | found.undecided):
-                response.errors.append(f"{published[member].name}: {found.describe(member)}")
+            diverged = differences(published, context.replica.members)
+            for member in sorted(diverged.wrong | diverged.undecided):
+                response.errors.append(f"{published[member].name}: {diverged.describe(member)}")
         response.errors.extend(_alarm_errors(context))
         response.errors.extend(ack_status.status_lines(context))
         if hints := context.hints():
@@ -123,8 +123,8 @@ class MaintenanceService:
         return context.with_header(response, context.store.revision)
 
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
-        """List, activate or deactivate alarms. Deactivating a detected alarm is no error, so that scripts for
-        etcd work, but the response does not list it: it has not ended."""
+        """List, activate or deactivate alarms. For compatibility with etcd scripts, deactivating a detected
+        alarm is not an error, but the response omits it because it is still active."""
         context = self._context
         context.admit(call)
         if request.action not in AlarmRequest.AlarmAction.values() or request.alarm not in AlarmType.values():
@@ -150,36 +150,35 @@ class MaintenanceService:
         return context.with_header(response, context.store.revision)
 
     def _changes_alarms(self, request: AlarmRequest) -> bool:
-        """Whether `request` needs the log."""
+        """Return whether `request` must be proposed."""
         if request.action == AlarmRequest.DEACTIVATE:
             return Alarm(request.memberID, request.alarm) in self._context.store.alarms
         return request.action == AlarmRequest.ACTIVATE and request.alarm in TYPES
 
     async def hash(self, request: HashRequest, call: Call) -> HashResponse:
         self._context.admit(call)
-        found, revision = await self._context.store.hash_all()
-        return self._context.with_header(HashResponse(hash=found), revision)
+        digest, revision = await self._context.store.hash_all()
+        return self._context.with_header(HashResponse(hash=digest), revision)
 
     async def hash_kv(self, request: HashKVRequest, call: Call) -> HashKVResponse:
-        """Hash the changes up to a revision (0: up to now), for comparison between members."""
+        """Hash the changes up to a revision (0 for the latest), for comparison between members."""
         self._context.admit(call)
         store = self._context.store
         await self._context.wait_for_revision(request.revision, call)
-        found, revision, compact_revision = await store.hash_revisions(request.revision)
+        digest, revision, compact_revision = await store.hash_revisions(request.revision)
         response = HashKVResponse(
-            hash=found, compact_revision=compact_revision, hash_revision=request.revision or revision
+            hash=digest, compact_revision=compact_revision, hash_revision=request.revision or revision
         )
         return self._context.with_header(response, revision)
 
     async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
         """Start garbage collection, and wait for it as long as the caller's deadline allows.
 
-        The member keeps serving, and the collection continues in the background. So a timeout is no error:
+        The member keeps serving while collection continues in the background, so a timeout is not an error:
         a routine `etcdctl defrag` must not fail because the store is large.
 
         etcd's procedure for a full store is to compact, defragment, disarm the alarm, and write again. Here
-        `NOSPACE` clears once every member has measured free space (kvstore.tasks.space), so this waits for
-        that too.
+        `NOSPACE` clears once all members measure free space (kvstore.tasks.space), so wait for that too.
         """
         context = self._context
         context.admit(call)
@@ -195,8 +194,8 @@ class MaintenanceService:
         return DefragmentResponse()
 
     async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:
-        """Transfer leadership to another voter, and answer when that leads. As in etcd, only the leader
-        accepts this, and the answer has no header."""
+        """Transfer leadership to another voter, and respond once it is the leader. As in etcd, only the
+        leader accepts this request, and the response has no header."""
         context = self._context
         context.admit(call)
         replica = context.replica
@@ -216,7 +215,7 @@ class MaintenanceService:
 
 
 def _alarm_errors(context: ApiContext) -> Iterator[str]:
-    """Yield an explanation of the activated alarms, and then all alarms as etcd words them."""
+    """Yield an explanation of the activated alarms, and then all alarms in etcd's wording."""
     for kind in sorted({alarm.type for alarm in context.store.alarms}):
         yield f"{ALARM_ACTIVATED}{AlarmType.Name(kind)}"
     for alarm in alarms.active(context):
@@ -225,9 +224,9 @@ def _alarm_errors(context: ApiContext) -> Iterator[str]:
 
 
 def _delays(status: NodeStatus, names: Mapping[int, str]) -> Iterator[str]:
-    """Yield what makes writes slow: this member's disk, and at the leader the other members.
+    """Yield the causes of slow writes: this member's disk and, on the leader, the other members.
 
-    A slow member whose own disk is fast has a slow network to the leader, or too much to do.
+    A slow member whose own disk is fast has a slow network to the leader, or is overloaded.
     """
     if status.log_sync_s >= SLOW_S:
         yield f"slow disk: a sync of the log takes {status.log_sync_s:.2g} s"
@@ -240,16 +239,16 @@ def _delays(status: NodeStatus, names: Mapping[int, str]) -> Iterator[str]:
 
 
 def _status_errors(status: NodeStatus) -> list[str]:
-    """Return what is wrong with a member, for its status. etcd reports its own errors in the same place:
-    clients show these lines, and none considers a member dead because of one."""
-    found = [] if status.leader else [NO_LEADER.message]
+    """Return a member's problems, for the status field in which etcd reports its errors. Clients display
+    these lines, but none treats them as a sign that the member is dead."""
+    errors = [] if status.leader else [NO_LEADER.message]
     if status.is_log_stalled:
-        found.append(LOG_STALLED)
+        errors.append(LOG_STALLED)
     if status.is_recovering:
-        found.append(RECOVERING)
+        errors.append(RECOVERING)
     if status.missing:
-        found.append(MISSING + ", ".join(status.missing))
-    return found
+        errors.append(MISSING + ", ".join(status.missing))
+    return errors
 
 
 async def _wait_while(condition: Callable[[], bool]) -> None:
@@ -258,8 +257,7 @@ async def _wait_while(condition: Callable[[], bool]) -> None:
 
 
 def _refuses_writes(context: ApiContext) -> bool:
-    """Whether this member refuses writes for lack of space, or its published shortage makes the others do
-    so."""
+    """Return whether this member rejects writes for lack of space, or has published a shortage."""
     published = {} if context.store.is_lost else context.store.published_members()
-    own = published.get(context.replica.node_id)
-    return bool(context.shortages or (own is not None and own.shortage))
+    record = published.get(context.replica.node_id)
+    return bool(context.shortages or (record is not None and record.shortage))

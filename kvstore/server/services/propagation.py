@@ -1,8 +1,8 @@
-"""Waits until the other members have applied a change, before it is acknowledged.
+"""Delays acknowledging a change until the other members have applied it.
 
-A member admits writes by its own state while authentication is disabled and no alarm is active. So enabling
-either takes effect there only once it is applied there. And a follower may apply its own write before any
-other member, the leader included, knows that it is committed.
+While authentication is disabled and no alarm is active, a member admits writes based on its local state.
+Enabling either therefore takes effect on a member only once that member applies it. A follower may apply its
+own write before any other member, including the leader, knows that it is committed.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ POLL_S: Final = 0.02
 
 
 async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
-    """Return when the leader has applied all that this member has. Followers get an election timeout to do
-    so, since a minority must not block the call. `change` says what was done. Raises ApiError."""
+    """Wait until the leader has applied everything that this member has. Followers get one election timeout,
+    since a minority must not block the call. `change` describes the change. Raises ApiError."""
     replica, settings = context.replica, context.settings
     query, timeout_s = queries.applied_query(context.store.applied_index), settings.request_timeout_s
     connected = replica.status().connected
@@ -44,12 +44,12 @@ async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
         )
 
     now_s, left_s = asyncio.get_running_loop().time, call.time_left_s()
-    began_s, limit_s = now_s(), timeout_s if left_s is None else min(timeout_s, left_s / 2)
+    started_s, limit_s = now_s(), timeout_s if left_s is None else min(timeout_s, left_s / 2)
     try:
         if reachable := [poll for member, poll in polls.items() if member in connected]:
             await asyncio.wait(reachable, timeout=min(limit_s, settings.election_timeout_s))
         while not has_applied(replica.leader):  # the leader may change meanwhile
-            if now_s() >= began_s + limit_s:
+            if now_s() >= started_s + limit_s:
                 raise applied_fault(f"{change}, but the leader has not confirmed yet that it enforces that")
             await asyncio.sleep(POLL_S)
     finally:
@@ -58,11 +58,11 @@ async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
                 logger.warning("%s, but member %x has not confirmed that it enforces that", change, member)
 
 
-async def _poll(ask: Callable[[], Awaitable[list[bytes]]]) -> bool:
+async def _poll(query: Callable[[], Awaitable[list[bytes]]]) -> bool:
     """Return True once a member is no longer behind."""
     while True:
         try:
-            if await ask() != [queries.BEHIND]:
+            if await query() != [queries.BEHIND]:
                 return True
         except QueryFailed as error:
             logger.debug("cannot find out what a member has applied: %s", error)

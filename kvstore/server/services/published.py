@@ -19,19 +19,18 @@ async def change_published(context: ApiContext, **changed: int) -> bool:
     unknown."""
     async with context.publishing:  # otherwise one change would undo another
         try:
-            own = context.store.published_members()[context.replica.node_id]
-            own.comparison = 0  # otherwise the record would begin another comparison
+            record = context.store.published_members()[context.replica.node_id]
+            record.comparison = 0  # otherwise the record would start another comparison
             for name, value in changed.items():
-                setattr(own, name, value)
-            return await publish(context, own)
+                setattr(record, name, value)
+            return await publish(context, record)
         except (Stopping, ApiError) as error:
             logger.info("cannot update this member's published attributes: %s", error)
             return False
 
 
 async def publish(context: ApiContext, request: PublishRequest) -> bool:
-    """Replace this member's record. Return False if that failed or its outcome is unknown. Raises
-    Stopping."""
+    """Replace this member's record. Return False on failure or an unknown outcome. Raises Stopping."""
     timeout_s = context.settings.request_timeout_s
     try:
         await propose_own(context.replica, CommandKind.PUBLISH, request, timeout_s=timeout_s)

@@ -1,4 +1,4 @@
-"""etcdserverpb.Watch: one stream of a client carries all its watches."""
+"""etcdserverpb.Watch: a client multiplexes its watches over one stream."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ from kvstore.watch.watcher import Watcher
 from raft import RaftError
 
 REFUSED_ID: Final = -1
-"""The watch id in the response to a create request that was refused."""
+"""The watch id in the response to a rejected create request."""
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 
 WATCHERS_MAX: Final = 200_000
-"""The limit for the watches of one member. Each takes about a kilobyte."""
+"""The maximum number of watches per member. Each takes about a kilobyte."""
 
 LARGE_BYTES: Final = 64 * KIB
 LARGE_REPLIES_MAX: Final = 64
-"""How many replies larger than `LARGE_BYTES` may be written at a time. A thousand clients may watch a key of
-a megabyte."""
+"""The maximum concurrent writes of replies larger than `LARGE_BYTES`. A thousand clients may be watching the
+same megabyte-sized value."""
 LARGE_REPLY_S_MAX: Final = 5.0
 """After this time a large reply releases its slot, so that a slow client does not block the others."""
 
 AWAITED_ELECTIONS: Final = 1.5
-"""For this many election timeouts, a new stream that requires a leader waits for one. With the default, that
-is less than our own client waits before it asks another member."""
+"""The number of election timeouts that a new stream waits for a leader, if it requires one. By default this
+is shorter than the time after which quorumlog's client tries another member."""
 
 
 def refusal(reason: str) -> WatchResponse:
-    """Return the response to a create request that is refused."""
+    """Return the response to a rejected create request."""
     return WatchResponse(watch_id=REFUSED_ID, created=True, canceled=True, cancel_reason=reason)
 
 
 def reason_for(error: ApiError) -> str:
-    """Return `error` as the reason of a cancellation, in the format of grpc-go, as etcd does."""
+    """Format `error` as a cancel reason in grpc-go's style, as etcd does."""
     return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
 
 
@@ -69,11 +69,10 @@ class WatchService:
         return [BidiMethod("/etcdserverpb.Watch/Watch", WatchRequest, self.watch)]
 
     async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncGenerator[Reply, None]:
-        """Serve a client until it ends the call. It may end its requests before (half-close): etcd's HTTP
-        gateway does."""
+        """Serve a client until it ends the call. It may half-close earlier, as etcd's HTTP gateway does."""
         if call.metadata("hasleader") == "true" and not self._context.replica.leader:
             await self._await_leader()
-        if self._context.replica.is_learner:  # with the code of etcd 3.6, the Go client would not reconnect
+        if self._context.replica.is_learner:  # with etcd 3.6's status code, the Go client would not reconnect
             raise LEARNER_UNSUPPORTED.error()
         self._context.admit(call)
         permissions = self._context.access.permissions(call, may_have_expired=True)
@@ -103,7 +102,7 @@ class WatchService:
                 self._unfollow()
 
     def _writer_for(self, call: Call) -> WriteNowait:
-        """Return the function by which events reach a waiting client without waking the task of its call."""
+        """Return a function that sends events to a waiting client without waking the call's task."""
         write, header = getattr(call, "write_nowait", lambda _: False), self._context.encoded_header
 
         def write_nowait(revision: int, head: bytes, events: bytes) -> bool:
@@ -112,7 +111,7 @@ class WatchService:
         return write_nowait
 
     async def _await_leader(self) -> None:
-        """Return when there is a leader, or when an election should have ended. etcd's clients abandon a
+        """Wait until there is a leader or an election should have finished. etcd's clients abandon a
         watch permanently if they get "no leader"."""
         with suppress(RaftError):
             limit_s = AWAITED_ELECTIONS * self._context.settings.election_timeout_s
@@ -153,7 +152,7 @@ class WatchService:
             stream.fail(error)
 
     def _cancel(self, watch_id: int, stream: WatchStream) -> None:
-        """End a watch, and confirm that. As in etcd, an unknown id gets no response."""
+        """Cancel a watch and send a confirmation. As in etcd, an unknown id gets no response."""
         was_compacted = stream.forget_compacted(watch_id)
         if (watcher := stream.watchers.get(watch_id)) is not None:
             self._hub.remove(watcher)
@@ -211,7 +210,7 @@ class WatchService:
         return True
 
     def _check_again(self, _: object) -> None:
-        """End the watches that a change of users or roles forbids. The store calls this for each group of
+        """Cancel the watches that a change to users or roles forbids. The store calls this for each group of
         commands, before the hub dispatches its events."""
         access, auth = self._context.access, self._context.store.auth
         if auth is self._checked_auth:

@@ -1,1 +1,1 @@
-"""The settings that an operator brings along from etcd."""
+"""Support for existing etcd settings."""

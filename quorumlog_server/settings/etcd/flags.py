@@ -1,4 +1,4 @@
-"""What becomes of each flag of etcd 3.5 to 3.7. A flag that restricts access is implemented or refused."""
+"""The treatment of each etcd 3.5 to 3.7 flag. A flag that restricts access is implemented or rejected."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from quorumlog_server.files.etcd_data import HOW_TO_MIGRATE
 
 
 class Implemented(NamedTuple):
-    """We have a setting with this meaning."""
+    """A flag with an equivalent quorumlog setting."""
 
     alias_of: str = ""
-    """Its name, if that is another."""
+    """The setting's name, if it differs."""
 
 
 class NoEffect(NamedTuple):
-    """The flag is accepted and logged."""
+    """A flag that is accepted and logged, but ignored."""
 
     reason: str
     is_switch: bool = False
 
 
 class Refused(NamedTuple):
-    """The flag prevents a start, unless its value is empty or `harmless`."""
+    """A flag that prevents startup unless its value is empty or `harmless`."""
 
     alternative: str
     harmless: tuple[str, ...] = ()
@@ -222,7 +222,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "force-new-cluster": _off("run `quorumlog force-new-cluster` once, on the stopped member"),
     "unsafe-no-fsync": NoEffect("writes are always synced", is_switch=True),
 }
-"""By name, without the dashes."""
+"""The treatments by flag name, without the leading dashes."""
 
 
 def variable_of(flag: str) -> str:

@@ -1,8 +1,8 @@
-"""Collects the settings of a member from our sources and from etcd's.
+"""Collects a member's settings from quorumlog's sources and etcd's.
 
-Ours come first (sources.py). Then come the flags that only etcd has, and then etcd's YAML file or, without
-one, the ETCD_* variables: as in etcd, the file disables them.
-quorumlog_server.migrations says which members ignore them.
+quorumlog's own sources take precedence (sources.py), followed by etcd-only flags, and then etcd's YAML file
+or the ETCD_* variables. As in etcd, the file disables the variables. See quorumlog_server.migrations for the
+members that ignore them.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from quorumlog_server.settings.sources import (
 _CONFIG_FILE: Final = "config-file"
 _MANUAL: Final = "`quorumlog manual etcd-settings`"
 
-_BEGINNING: Final = re.compile(r"(?:[ \t\r]*(?:#.*)?\n)*[ \t]*(?:---|\{|[\w-]+:\s)")
+_YAML_HEAD: Final = re.compile(r"(?:[ \t\r]*(?:#.*)?\n)*[ \t]*(?:---|\{|[\w-]+:\s)")
 _TLS_KEYS: Final = (
     "cert-file",
     "key-file",
@@ -66,32 +66,31 @@ _DURATIONS: Final = (
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
 )
-"""The file has these as a number of nanoseconds."""
+"""The settings that the YAML file gives in nanoseconds."""
 
 
 class Settings(NamedTuple):
     values: Mapping[str, str]
-    """The text of each of our settings."""
+    """The text of each quorumlog setting."""
     sources: Mapping[str, str]
-    """Where those come from that were given in etcd's way."""
+    """The origin of each setting that came from one of etcd's sources."""
     without_effect: Sequence[str]
-    """A line for the log about each setting of etcd that has no meaning here."""
+    """A log line for each etcd setting that has no effect here."""
 
     def explained(self, error: str) -> str:
-        """Add to an error about flags which variables or keys stand for them."""
+        """Append to an error the variables or keys that supplied the flags it mentions."""
         names = dict.fromkeys(re.findall(r"--([a-z][a-z-]*)", error))
-        found = [f"--{name} is {self.sources[name]}" for name in names if name in self.sources]
-        return f"{error} ({', '.join(found)})" if found else error
+        origins = [f"--{name} is {self.sources[name]}" for name in names if name in self.sources]
+        return f"{error} ({', '.join(origins)})" if origins else error
 
 
 def add_etcd_flags(parser: argparse.ArgumentParser, options: Iterable[Option]) -> None:
-    """Add etcd's flags that are not among our `options`, and Go's form of each with one dash. --help hides
-    them."""
-    own = {option.name: option.is_switch for option in options} | {_CONFIG_FILE: False}
+    """Add etcd's flags that are not in `options`, and Go's single-dash form of each. --help hides them."""
+    native = {option.name: option.is_switch for option in options} | {_CONFIG_FILE: False}
     for name in (_CONFIG_FILE, *FLAGS):
-        is_switch = own.get(name, getattr(FLAGS.get(name), "is_switch", False))
+        is_switch = native.get(name, getattr(FLAGS.get(name), "is_switch", False))
         parser.add_argument(
-            *([f"-{name}"] if name in own else [f"--{name}", f"-{name}"]),
+            *([f"-{name}"] if name in native else [f"--{name}", f"-{name}"]),
             dest=name.replace("-", "_"),
             nargs="?" if is_switch else None,
             const="true" if is_switch else None,
@@ -102,32 +101,32 @@ def add_etcd_flags(parser: argparse.ArgumentParser, options: Iterable[Option]) -
 def collect_with_etcd(
     options: Sequence[Option], arguments: argparse.Namespace, environ: Mapping[str, str], findings: Findings
 ) -> Settings:
-    """Return the settings. Raises ConfigError if one is not text."""
+    """Return the settings. Raises ConfigError if a value is not valid text."""
     names = {option.name for option in options}
     file = config_file(arguments, environ, findings.errors)
     yaml_file = file if file and is_yaml(file) else None
-    own = own_settings(options, arguments, environ, None if yaml_file else file, findings.errors)
+    native = own_settings(options, arguments, environ, None if yaml_file else file, findings.errors)
     variables = _variables(environ)
     if yaml_file:
         etcd = _from_file(yaml_file, variables, names, findings)
     else:
-        etcd = _from_environment(variables, own, names, findings)
+        etcd = _from_environment(variables, native, names, findings)
     flags = {name: getattr(arguments, name.replace("-", "_"), None) for name in FLAGS if name not in names}
     layers = [
         etcd,
         {name: SourcedValue(text, f"--{name}") for name, text in flags.items() if text is not None},
     ]
     implemented, without_effect = _treat(layers, findings.errors)
-    for name in [name for name in own if name in implemented]:
+    for name in [name for name in native if name in implemented]:
         overridden = implemented.pop(name)
-        if overridden.text != own[name]:
+        if overridden.text != native[name]:
             without_effect.append(f"{overridden.source} has no effect: --{name} is set, and overrides it")
-            if name == "data-dir" and not has_member(data_dir_of(own)):
+            if name == "data-dir" and not has_member(data_dir_of(native)):
                 without_effect += check_left_behind(overridden.text)
     verbatim = {option.name for option in options if option.is_verbatim}
     texts = {name: text if name in verbatim else unquoted(text) for name, (text, _) in implemented.items()}
     sources = {name: source for name, (_, source) in implemented.items()}
-    return Settings(with_defaults(options, texts | own, findings.errors), sources, without_effect)
+    return Settings(with_defaults(options, texts | native, findings.errors), sources, without_effect)
 
 
 def data_dir_of(values: Mapping[str, str]) -> str:
@@ -136,7 +135,7 @@ def data_dir_of(values: Mapping[str, str]) -> str:
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, SourcedValue]:
-    """Return the variables that name a flag. Others are not etcd's: Kubernetes sets ETCD_PORT, for one."""
+    """Return the variables that name a flag. Others are not etcd's, such as Kubernetes' ETCD_PORT."""
     environ = {name.removeprefix(BYTE_ORDER_MARK): text for name, text in environ.items()}
     texts = {name: read_variable(environ, variable_of(name)) for name in (_CONFIG_FILE, *FLAGS)}
     return {
@@ -155,11 +154,11 @@ def _from_file(
 def _from_environment(
     variables: Mapping[str, SourcedValue], own: Mapping[str, str], names: Collection[str], findings: Findings
 ) -> dict[str, SourcedValue]:
-    """Return the settings that the variables give, unless this member ignores them."""
-    settings, found = dict(variables), Findings([], [])
+    """Return the settings from the variables, unless this member ignores them."""
+    settings, local = dict(variables), Findings([], [])
     if path := settings.pop(_CONFIG_FILE, None):
-        file = read_file(unquoted(path.text), path.source, found.errors)
-        settings = _from_file(file, settings, names, found) if file else {}
+        file = read_file(unquoted(path.text), path.source, local.errors)
+        settings = _from_file(file, settings, names, local) if file else {}
     without = data_dir_of(own)
     followed = data_dir_of({name: text for name, (text, _) in settings.items()} | dict(own))
     is_moved = has_member(without) and not (has_member(followed) and os.path.samefile(without, followed))
@@ -175,21 +174,21 @@ def _from_environment(
             )
         return {}
     if is_moved:
-        found.warnings.append(f"etcd's variables name {followed}, so the member in {without} is not started")
-    findings.errors.extend(found.errors)
-    findings.warnings.extend(found.warnings)
+        local.warnings.append(f"etcd's variables name {followed}, so the member in {without} is not started")
+    findings.errors.extend(local.errors)
+    findings.warnings.extend(local.warnings)
     return settings
 
 
 def _treat(
     layers: Iterable[Mapping[str, SourcedValue]], errors: list[str]
 ) -> tuple[dict[str, SourcedValue], list[str]]:
-    """Return the implemented settings under our names, and a line about each that has no effect. A later
+    """Return the implemented settings by native name, and a line for each setting without effect. A later
     layer overrides an earlier one."""
     settings: dict[str, SourcedValue] = {}
     for layer in layers:
-        aliases = {getattr(FLAGS.get(name), "alias_of", "") or name: one for name, one in layer.items()}
-        settings |= aliases | {name: one for name, one in layer.items() if name in aliases}
+        aliases = {getattr(FLAGS.get(name), "alias_of", "") or name: each for name, each in layer.items()}
+        settings |= aliases | {name: each for name, each in layer.items() if name in aliases}
     implemented, without_effect = {}, []
     for name, setting in settings.items():
         treatment = FLAGS.get(name, Implemented())
@@ -210,12 +209,12 @@ def _listed(variables: Mapping[str, SourcedValue]) -> str:
 
 
 def is_yaml(file: ConfigFile) -> bool:
-    """Return whether a file is meant to be etcd's rather than ours."""
-    return not file.is_toml() and (file.path.endswith((".yml", ".yaml")) or bool(_BEGINNING.match(file.text)))
+    """Return whether a file is meant as etcd's YAML rather than quorumlog's TOML."""
+    return not file.is_toml() and (file.path.endswith((".yml", ".yaml")) or bool(_YAML_HEAD.match(file.text)))
 
 
 def read_yaml(file: ConfigFile, own_names: Collection[str], findings: Findings) -> dict[str, SourcedValue]:
-    """Return the settings by the names of their flags. The file may also have ours, `own_names`."""
+    """Return the settings by flag name. The file may also have quorumlog's settings, `own_names`."""
     import yaml  # imported late: it takes 20 ms
 
     try:
@@ -268,8 +267,8 @@ def _with_values(mapping: dict[Any, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _report_unknown(file: ConfigFile, key: str, findings: Findings) -> None:
-    """etcd skips unknown keys, so real files have some of older versions. Refuse only what may be a typo in a
-    setting that matters."""
+    """Report an unknown key. etcd skips them, so real files keep some from older versions. Only a likely typo
+    of a setting that matters is an error."""
     import difflib  # imported late: it takes 5 ms
 
     nearest = difflib.get_close_matches(key.lower(), [*FLAGS, *_SECTIONS], n=1, cutoff=0.8)

@@ -232,7 +232,7 @@ async def slowly(
 
 PLANTS: dict[str, dict[str, Any]] = {
     "two have the lock": {"_range": only_oneself},
-    "somebody waits for ever": {"_range": slowly, "_is_there": lambda self, kv: True},
+    "somebody waits for ever": {"_range": slowly, "_exists": lambda self, kv: True},
 }
 
 
