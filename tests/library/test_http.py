@@ -243,7 +243,7 @@ async def test_https_needs_a_certificate_that_the_system_trusts(
             True,
         )
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
-        monkeypatch.setattr(http, "_trusted", http._trusted.__wrapped__)  # without its cache
+        monkeypatch.setattr(http, "_default_tls_context", http._default_tls_context.__wrapped__)  # uncached
         assert (await send(url)).text == "ok"
 
 

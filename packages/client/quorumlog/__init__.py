@@ -1,13 +1,13 @@
-"""Distributed transactions for Python services: begin them, and take part in them.
+"""Distributed transactions for Python services, as initiator or participant.
 
-* To begin one, pass a `Saga`, a `Tcc`, an `Xa` or a `Message` to a `Coordinator`.
-* To take part, decorate a request handler with `flask_participant`, or the same for aiohttp, Django, FastAPI
-  or grpcio. It runs behind a `Barrier`, which makes it idempotent. It raises `Refused` to reject the work.
-* With a secret in QUORUMLOG_SIGNING_SECRET, the library signs its calls and verifies those that it gets.
+* To start a transaction, pass a `Saga`, a `Tcc`, an `Xa` or a `Message` to a `Coordinator`.
+* To participate, decorate a request handler with `flask_participant` or its equivalent for aiohttp, Django,
+  FastAPI or grpcio. A `Barrier` makes the handler idempotent. Raise `Refused` to reject the work.
+* If QUORUMLOG_SIGNING_SECRET is set, the library signs outgoing calls and verifies incoming calls.
   `sign_call` and `verify_call` do the same for your own code.
 * `Workflows` runs durable functions, which resume after a crash. `WorkflowClient` starts them from elsewhere.
-* `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` has ready-made TCC participants.
-* `quorumlog.tables` has the DDL of the library's tables, for your migrations.
+* `quorumlog.outbox` is a transactional outbox, and `quorumlog.reservations` provides TCC participants.
+* `quorumlog.tables` provides the DDL for the library's tables, for your migrations.
 * `quorumlog.testing` crashes your workflows and sagas at every point, and tests deploys of workflows.
 
 `quorumlog.errors` explains the exceptions.
@@ -147,7 +147,7 @@ if not TYPE_CHECKING:
         *(f".frameworks.{name}" for name in ("aiohttp", "django", "fastapi", "flask", "grpc")),
         ".workflows",
     ]
-    """The modules that define the names above, the cheapest first."""
+    """The modules that define the names above, cheapest to import first."""
 
     class _Package(ModuleType):
         """Imports names and submodules on first use, since the server needs only `_protocol`."""
@@ -167,7 +167,7 @@ if not TYPE_CHECKING:
             return value
 
         def __setattr__(self, name: str, value: object) -> None:
-            """Importing the module `outcomes` must not hide the function of that name."""
+            """Keep an import of the `outcomes` module from shadowing the function of the same name."""
             if not (name == "outcomes" and isinstance(value, ModuleType)):
                 super().__setattr__(name, value)
 

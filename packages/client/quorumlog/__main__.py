@@ -1,4 +1,4 @@
-"""Runs the command `quorumlog` as `python -m quorumlog`."""
+"""Entry point for `python -m quorumlog`."""
 
 import sys
 

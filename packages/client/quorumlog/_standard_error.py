@@ -1,9 +1,9 @@
 """Keeps a stalled reader of standard error from blocking a process.
 
-A write to a full pipe blocks its thread, and so an event loop with all its work. `queue_standard_error`
-replaces `sys.stderr` with a stream that only appends to a bounded queue, which a thread writes out. Log
-entries, warnings, tracebacks and prints all take this way, so they stay in order. O_NONBLOCK is no
-alternative: it would affect every process that shares the pipe or the terminal.
+Writing to a full pipe blocks the thread, and with it the whole event loop. `queue_standard_error` replaces
+`sys.stderr` with a stream that appends to a bounded queue, which a background thread drains. Log entries,
+warnings, tracebacks and prints all go through the queue, so they stay in order. O_NONBLOCK is not an option,
+since it would affect every process that shares the pipe or terminal.
 
 Only commands that own their process use this: a member, a coordinator, a relay and a consumer. In a user's
 program, the library leaves standard error and logging alone.
@@ -23,13 +23,13 @@ from contextlib import suppress
 from typing import Any, Final
 
 QUEUE_BYTES_MAX: Final = 1 << 20
-"""About 8,000 log lines. Beyond it the oldest are dropped, since the newest explain an exit."""
+"""About 8,000 log lines. On overflow the oldest are dropped, since the newest explain an exit."""
 BATCH_BYTES: Final = 64 << 10
-"""The thread writes about this much at once. Line by line, it would fall behind a busy event loop."""
+"""The approximate size of each write. Writing line by line would fall behind a busy event loop."""
 DRAIN_S_MAX: Final = 2.0
 """How long an exit waits for the reader."""
 LAST_BYTES: Final = 16 << 10
-"""The bytes that are kept after half of DRAIN_S_MAX, so that a slow reader gets the last lines."""
+"""The queue is cut to this size after half of DRAIN_S_MAX, so that a slow reader gets the last lines."""
 
 _LOST: Final = "lost %d log lines, because standard error was not read in time or could not be written"
 
@@ -38,7 +38,7 @@ class QueuedWriter(io.RawIOBase):
     """Writes to a file descriptor from a thread. `write` never blocks, and takes whole lines."""
 
     def __init__(self, descriptor: int, formatter: logging.Formatter) -> None:
-        """Start the thread. `formatter` formats the warning that takes the place of lost lines."""
+        """Start the thread. `formatter` formats the warning that replaces lost lines."""
         self.lost_lines = 0
         self._reported_lines = 0
         self._descriptor = descriptor
@@ -49,9 +49,9 @@ class QueuedWriter(io.RawIOBase):
         self._changed = threading.Condition()  # reentrant: a finalizer or a signal handler may write too
         self._thread_pid: int | None = os.getpid()
         """The process whose thread writes the queue. A forked child has no such thread."""
-        # With a descriptor of its own, the thread can stay blocked while `finish` replaces the original.
-        own = os.dup(descriptor)
-        threading.Thread(target=self._run, args=(own,), name="quorumlog stderr", daemon=True).start()
+        # A separate descriptor lets the thread stay blocked while `finish` replaces the original.
+        duplicate = os.dup(descriptor)
+        threading.Thread(target=self._run, args=(duplicate,), name="quorumlog stderr", daemon=True).start()
 
     def writable(self) -> bool:
         return True
@@ -75,9 +75,9 @@ class QueuedWriter(io.RawIOBase):
         return len(lines)
 
     def finish(self) -> None:
-        """Wait for the queue to be written, for at most DRAIN_S_MAX, and end the thread.
+        """Wait up to DRAIN_S_MAX for the queue to drain, then stop the thread.
 
-        Python may still write while it shuts down, when no thread runs. That output is written directly, or
+        Python may still write during shutdown, when no threads run. That output is written directly, or
         discarded if the reader has stalled.
         """
         if self._thread_pid != os.getpid():
@@ -86,8 +86,8 @@ class QueuedWriter(io.RawIOBase):
             if not self._changed.wait_for(self._is_drained, DRAIN_S_MAX / 2):
                 self._drop_oldest(LAST_BYTES)
             if not self._changed.wait_for(self._is_drained, DRAIN_S_MAX / 2):
-                with suppress(OSError), open(os.devnull, "wb") as nowhere:
-                    os.dup2(nowhere.fileno(), self._descriptor)
+                with suppress(OSError), open(os.devnull, "wb") as devnull:
+                    os.dup2(devnull.fileno(), self._descriptor)
             self._thread_pid = None
             self._changed.notify_all()
 
@@ -123,7 +123,7 @@ class QueuedWriter(io.RawIOBase):
         os.close(descriptor)
 
     def _report(self, descriptor: int, lost_lines: int) -> None:
-        """Write a warning if some of the `lost_lines` are not reported yet."""
+        """Write a warning if some of the `lost_lines` have not been reported yet."""
         if count := lost_lines - self._reported_lines:
             record = logging.LogRecord("quorumlog", logging.WARNING, "", 0, _LOST, (count,), None)
             if not _write_all(descriptor, f"{self._formatter.format(record)}\n".encode()):
@@ -131,7 +131,7 @@ class QueuedWriter(io.RawIOBase):
 
 
 def _write_all(descriptor: int, data: bytes) -> bytes:
-    """Return what could not be written, for instance because the reader is gone or the disk is full."""
+    """Write `data`, and return any unwritten remainder, e.g. if the reader exited or the disk is full."""
     with suppress(OSError):
         while data:
             try:

@@ -1,4 +1,4 @@
-"""What the coordinator says about the cluster's ack policy, which can require more copies than a majority."""
+"""The status of the cluster's ack policy, which can require more copies than a majority."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from .errors import PolicyUnmet
 
 
 class Ack(NamedTuple):
-    """How safely a request is stored. If the ack policy is unmet, there is a `PolicyUnmet` error instead.
+    """The durability of a stored request. If the ack policy is unmet, `PolicyUnmet` is raised instead.
 
     Attributes:
-        is_degraded: Whether the policy has fallen back to a majority, so that the request is on fewer members
-            than it requires. False if the policy is met, or if the cluster has none.
+        is_degraded: Whether the policy has fallen back to a majority, so the request is on fewer members than
+            required. False if the policy is met or the cluster has none.
     """
 
     is_degraded: bool = False
 
 
 def read_ack(field: Mapping[str, str] | None, gid: str) -> Ack:
-    """Read the field `ack`, which a response has only if the policy is not met. Raises PolicyUnmet."""
+    """Parse the `ack` field, which is present only if the policy is not met. Raises PolicyUnmet."""
     if field is None:
         return Ack()
     if field["verdict"] == "unmet":

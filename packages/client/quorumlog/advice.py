@@ -1,4 +1,4 @@
-"""Warns of code whose meaning the library cannot know, once for each place in the code."""
+"""Warnings about ambiguous user code, logged once per source location."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from typing import Final
 
 PLACES_MAX: Final = 10_000
-"""A program that generates functions or classes could have any number. Further ones get no warning."""
+"""A cap for programs that generate functions or classes. Locations beyond it get no warning."""
 
 _warned: Final[set[Hashable]] = set()
 

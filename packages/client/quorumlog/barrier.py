@@ -1,10 +1,10 @@
 """The barrier, which makes a participant's calls idempotent and safe against reordering.
 
-The coordinator retries a call whenever its outcome is unknown, and the network may delay any call. So a
-participant can get a duplicate, a compensation for an action that never ran (a null compensation), or an
-action after its compensation. A *barrier*, DTM's "sub-transaction barrier", handles all three. It is a row in
-the participant's own database that records the call, and is written in the same transaction as the work: both
-commit, or neither does.
+The coordinator retries a call whenever its outcome is unknown, and the network may delay any call. A
+participant can therefore receive a duplicate, a compensation for an action that never ran (a null
+compensation), or an action after its compensation. A *barrier*, DTM's "sub-transaction barrier", handles all
+three. It is a row in the participant's own database that records the call. The row is written in the same
+transaction as the work, so they commit atomically.
 
     call                finds                       does                            records
     ------------------  --------------------------  ------------------------------  --------------------------
@@ -22,34 +22,34 @@ commit, or neither does.
     confirm, and the    not done                    runs the work                   done, with its result
     steps of a message  done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
-    confirm             no try, but knows of one    refuses: the branch is lost     try lost
-    confirm, cancel     the other one done          refuses: a conflict             nothing
+    confirm             no try, though one is known refuses: the branch is lost     try lost
+    confirm, cancel     the opposite done           refuses: a conflict             nothing
     local transaction   as for an action            as for an action                as for an action
     of a message
-    check-back          transaction done            says yes
-                        refused or blocked          says no
-                        nothing                     says no                         transaction blocked
+    check-back          transaction done            answers yes
+                        refused or blocked          answers no
+                        nothing                     answers no                      transaction blocked
     any                 rows with another digest    see below                       nothing
 
-The cluster forgets an id sooner than a barrier does. So a call has a digest of its transaction's payloads,
-which its rows keep (ADR 0048). Rows with another digest belong to an earlier use of the id: the call is
-refused, and is told whether that work stands, so that its transaction is not reported as undone. A
-compensation succeeds without its work if nothing stands, or if it is a workflow's, which halts at the action.
+The cluster forgets an id sooner than a barrier does, so each call carries a digest of its transaction's
+payloads, stored in its rows (ADR 0048). Rows with a different digest belong to an earlier use of the id. The
+call is refused, and the message says whether that work remains, so that the transaction is not reported as
+undone. A compensation is a no-op if no work remains, or in a workflow, which halts at the action.
 
-Rows with an equal fingerprint and another digest belong to an earlier attempt. They answer duplicates, but no
-confirm, cancel or compensation runs on them. `_protocol/redeliveries.py` says how the caller learns of them.
+Rows with the same fingerprint but a different digest belong to an earlier attempt. They answer duplicates,
+but no confirm, cancel or compensation runs on them. `_protocol/redeliveries.py` covers reporting them.
 
 A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
 also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
 
 A crash before the commit leaves nothing, so the retry counts as the first call. A crash after it loses only
-the response. Of two concurrent calls, one waits for the other's row or for SQLite's write lock. If that times
-out, the driver raises an error, nothing has changed, and the call is retried. After a deadlock or
-serialization failure, the work is retried at once in a new transaction.
+the response. When two calls race, one waits for the other's row or for SQLite's write lock. If the wait times
+out, the driver raises an error, nothing changes, and the call is retried. After a deadlock or serialization
+failure, the work is retried immediately in a new transaction.
 
-A row that can be read may still be lost in a failover: its commit may have stopped waiting for a synchronous
-standby, after a cancellation or a restart. So a call that answers from a row first writes it again. That
-commit waits for the standby, which gets the log in order, and it fails on a server that has been demoted.
+A visible row may still be lost in a failover, because a cancellation or restart may have interrupted its
+commit's wait for a synchronous standby. A call that answers from a row therefore rewrites it first. That
+commit waits for the standby, which receives the log in order, and fails on a demoted server.
 """
 
 from __future__ import annotations
@@ -80,10 +80,10 @@ Json: TypeAlias = Any
 """Any JSON value: None, bool, int, float, str, and lists and dicts of them."""
 
 ANSWER_BYTES_MAX: Final = 65_535
-"""The size limit of a result as JSON: that of a TEXT column in MySQL."""
+"""The maximum JSON size of a result, which is the limit of a MySQL TEXT column."""
 
 REQUIRE_TRY: Final = "require_try"
-"""The query parameter with which a confirm's URL says that its try has a barrier in the same database."""
+"""The query parameter in a confirm's URL declaring that its try has a barrier in the same database."""
 
 KEEP_S: Final = 90 * 24 * 3600
 
@@ -91,13 +91,13 @@ FIRST_CALL: Final = "01"
 """Internal: the `barrier_id` of a request's first use of its barrier."""
 REFUSED: Final = "refused"
 UNFINISHED: Final = "unfinished"
-"""Internal: two values of the column `reason`."""
+"""Internal: two values of the `reason` column."""
 
 _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "action"}
 _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _LOST: Final = "lost"
 _REUSED: Final = "reused"
-"""Never stored. It carries IdReused past the commit."""
+"""A reason that is never stored, and only defers IdReused until after the commit."""
 _CREATE_TABLE: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
     " migration: `python -m quorumlog tables` prints the DDL."
@@ -108,7 +108,7 @@ _FORGET_ROWS: Final = 500
 
 
 class IdReused(Refused):
-    """Internal: the barrier has rows of an earlier transaction with the same id and another payload."""
+    """Internal: the barrier has rows from an earlier transaction with the same id but a different payload."""
 
     @property
     def refusal(self) -> Refusal:
@@ -119,9 +119,9 @@ class _Row(NamedTuple):
     """The recorded outcome of an operation."""
 
     reason: str
-    """The operation itself if it succeeded, or the operation that arrived first and blocks it. `refused` if
-    it was refused. `unfinished` while the work runs, which only its own transaction can see. `lost` for a
-    try that the database has lost."""
+    """The operation itself on success, or the operation that arrived first and blocks it. Otherwise
+    `refused`, `unfinished` while the work runs (visible only to its own transaction), or `lost` for a try
+    that the database lost."""
     answer: str = "null"
     """The result in its stored form (`values/stored.py`), or the reason for a refusal as JSON."""
 
@@ -136,7 +136,7 @@ class Barrier:
     * A confirm is refused if the database is known to have lost its try.
     * A call is refused if its id was used before with another payload, and the earlier work is not undone.
 
-    The records are rows of the table `dtm_barrier` in your own database, which `create_table` creates.
+    The records are rows in your own database's `dtm_barrier` table, which `create_table` creates.
     Decorators such as `flask_participant` use a barrier for you. To use one directly:
 
         result = Barrier.from_query(request.args).call(connect, work)
@@ -161,18 +161,18 @@ class Barrier:
 
         Args:
             gid: The id of the distributed transaction, up to 128 characters.
-            trans_type: Its kind, such as "saga", "tcc" or "msg", up to 45 characters.
-            branch_id: The id of the step within it, such as "01", up to 128 characters.
+            trans_type: The transaction type, such as "saga", "tcc" or "msg", up to 45 characters.
+            branch_id: The id of the branch, such as "01", up to 128 characters.
             op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
                 characters.
-            action_done: Whether the caller knows that the action has succeeded. Then a compensation runs even
+            action_done: Whether the caller knows that the action succeeded. If so, a compensation runs even
                 if `forget` has deleted the action's row, and the action itself never runs again.
-            digest: The query parameter `quorumlog_digest`, which tells two uses of one `gid` apart. By
+            digest: The `quorumlog_digest` query parameter, which distinguishes two uses of a `gid`. By
                 default, every call with this `gid` belongs to the same transaction.
-            fingerprint_hash: The query parameter `quorumlog_fingerprint`. If both uses have one, it decides
-                instead of `digest` whether a call is a duplicate. By default there is none.
-            canonical_digest: The query parameter `quorumlog_canonical`, a second digest of a workflow's
-                arguments. It is enough that one of the two matches. By default there is none.
+            fingerprint_hash: The optional `quorumlog_fingerprint` query parameter. If both uses have one, it
+                replaces `digest` in deciding whether a call is a duplicate.
+            canonical_digest: The optional `quorumlog_canonical` query parameter, a second digest of a
+                workflow's arguments. A match on either digest is enough.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
@@ -183,8 +183,8 @@ class Barrier:
             fingerprints.PARAMETER, fingerprint_hash, fingerprints.HASH_CHARACTERS
         )
         self._hashes = (f"#{fingerprint_hash}" if fingerprint_hash else "") + (f" {digest}" if digest else "")
-        """They share the column `trans_type`, so that existing tables need no migration. The digest comes
-        last: it is everything after the space."""
+        """The hashes, which are stored in the `trans_type` column so that existing tables need no migration.
+        The digest comes last, after a space."""
         self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
         self._identity = Identity(fingerprint_hash, (digest, canonical_digest) if digest else None)
         if canonical_digest:
@@ -199,16 +199,16 @@ class Barrier:
         self._list_before_unix_s = 0
         self._only_lists = False
         self.earlier_digest = ""
-        """Internal: the digest of an earlier attempt with other payloads, if its work stands here."""
+        """Internal: the digest of an earlier attempt with different payloads, if its work remains here."""
         self._calls = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.expects_first_call = False
-        """Internal: whether to insert the row without looking for it first, which saves three round trips. If
-        it exists, that is a conflict, whose retry reads it. Only for a branch that has no other operation."""
+        """Internal: whether to insert the row without reading first, which saves three round trips. An
+        existing row causes a conflict, and the retry reads it. Only for branches with a single operation."""
         self.has_worked = False
-        """Internal: whether the last attempt ran the work with success, so that its commit applies it."""
+        """Internal: whether the last attempt ran the work successfully, so that its commit applies it."""
         self.action_result = "null"
-        """Internal: while the work of a compensation runs, the result of its action, as it is stored."""
+        """Internal: the action's stored result, available while its compensation runs."""
 
     @classmethod
     def from_query(cls, query: Mapping[str, Any]) -> Barrier:
@@ -248,24 +248,24 @@ class Barrier:
         return barrier
 
     def call(self, connection: Source, work: Work) -> Any:
-        """Run `work` in a new database transaction and commit, unless the barrier says to skip it.
+        """Run `work` in a new database transaction and commit, unless the barrier skips it.
 
         Args:
             connection: The database: a function that opens a connection, an open connection, a SQLAlchemy
-                engine or sessionmaker, a pool of psycopg or asyncpg, or `django.db.connection`. If it is
+                engine or sessionmaker, a psycopg or asyncpg pool, or `django.db.connection`. If it is
                 asynchronous, await the result. It must have no uncommitted writes.
             work: Called with a cursor, connection or session. It must neither commit nor roll back. Its
-                result may have 65,535 bytes as JSON, and is restored by its annotation. After a deadlock it
-                is rolled back and runs again.
+                result is limited to 65,535 bytes of JSON, and is decoded according to its return annotation.
+                After a deadlock, the work is rolled back and run again.
 
         Returns:
             The result of `work`, the recorded result for a duplicate, or None for a compensation that has
             nothing to reverse.
 
         Raises:
-            Refused: `work` refused, now or the first time, or the compensation or the opposite decision
-                arrived first, or the try is lost, or the id was used before with another payload. Respond
-                with 409, and the message in the body.
+            Refused: `work` refused (now or on the first call), the compensation or the opposite decision
+                arrived first, the try was lost, or the id was used before with a different payload. Respond
+                with 409 and the message in the body.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
         """
@@ -296,29 +296,29 @@ class Barrier:
         """Return whether the local transaction of the message with this `gid` has committed.
 
         This answers the coordinator's check-back. False is final: the transaction can no longer commit, even
-        if it is running at this moment.
+        if it is running right now.
 
         Args:
             connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
         Raises:
-            Refused: An attempt with the same fingerprint and other payloads has committed, and the cluster
-                has forgotten it. Respond with 409, and the message in the body.
+            Refused: An attempt with the same fingerprint but different payloads committed, and the cluster
+                has forgotten it. Respond with 409 and the message in the body.
         """
 
-        async def ask(database: Database) -> bool:
+        async def check(database: Database) -> bool:
             try:
                 return await self.was_committed_on(database)
             except IdReused as error:
                 if error.refusal.earlier_digest(self._digest):
-                    raise  # True would deliver other payloads than those of the commit, and False none
+                    raise  # True would deliver the wrong payloads, and False would deliver none
                 return False
 
-        answer: bool | Awaitable[bool] = use(connection, ask)
+        answer: bool | Awaitable[bool] = use(connection, check)
         return answer
 
     async def was_committed_on(self, database: Database) -> bool:
-        """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work stands."""
+        """Internal: `was_committed` on an open `Database`. Raises IdReused if earlier work remains."""
 
         async def query_rows(database: Database) -> bool | IdReused:
             message = Barrier(
@@ -328,7 +328,7 @@ class Barrier:
             try:
                 row = (await message._rows(database)).get("msg")
             except IdReused as error:
-                return error if error.refusal.work_stands else False  # it counts only after the commit
+                return error if error.refusal.work_stands else False  # raised only after the commit
             if row is None:
                 suffix = f" RETURNING {SEND_WARNINGS}" if database.is_postgres else ""
                 await message._insert(database, "msg", _Row("rollback"), suffix)
@@ -353,7 +353,7 @@ class Barrier:
         await self._insert(database, self._op, _Row(UNFINISHED))
 
     async def end(self, database: Database, row: _Row | None = None) -> None:
-        """Internal: record the outcome of this operation, which is success unless `row` says otherwise."""
+        """Internal: record the outcome of this operation, which is success unless `row` is given."""
         await database.execute(
             "UPDATE dtm_barrier SET reason = ?, answer = ?"
             " WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?",
@@ -362,12 +362,12 @@ class Barrier:
         )
 
     async def record_loss(self, database: Database) -> _Row:
-        """Internal: insert and return a row that says that the database has lost this operation."""
+        """Internal: insert and return a row recording that the database lost this operation."""
         await self._insert(database, self._op, _Row(_LOST))
         return _Row(_LOST)
 
-    # At SERIALIZABLE, PostgreSQL takes a read of this table as a conflict with other branches' inserts, and
-    # refuses to prepare some of them. So these two only write: a check of the primary key is not a read.
+    # At SERIALIZABLE, PostgreSQL treats a read of this table as a conflict with other branches' inserts, and
+    # fails to prepare some of them. These two methods only write: a primary key check is not a read.
 
     async def can_begin(self, database: Database) -> bool:
         """Internal: return whether `begin` would succeed, and leave no row."""
@@ -387,9 +387,9 @@ class Barrier:
         await self._insert(database, self._op, _Row(self._op), _OR_UPDATE)
 
     async def outcome(self, database: Database) -> _Row | None:
-        """Internal: return what a duplicate of this call would find; None if it would run. Raises Refused."""
+        """Internal: return the row a duplicate would find, or None if the call would run. Raises Refused."""
         await database.limit_table_waits()
-        # No write follows if there is no row. The lock, which blocks no update, keeps the read off a standby.
+        # No write follows if there is no row. The lock blocks no updates but keeps the read off a standby.
         lock = " FOR KEY SHARE" if database.is_postgres else ""
         rows = await self._rows(database, lock)
         if refusal := self._refusal_of_other_attempt(rows):
@@ -399,11 +399,11 @@ class Barrier:
         return row
 
     async def rewrite(self, database: Database) -> None:
-        """Internal: write the row of this operation again, unchanged, so that the commit is replicated."""
+        """Internal: rewrite this operation's row unchanged, so that the commit is replicated."""
         await self._rewrite(database, self._op)
 
     async def _rewrite(self, database: Database, op: str, trans_type: str = "") -> bool:
-        """Return whether the server that takes the writes has the row, with this `trans_type` if given."""
+        """Return whether the primary has the row, with this `trans_type` if given."""
         if database.is_sqlite:
             return True
         await database.limit_lock_waits()
@@ -445,7 +445,7 @@ class Barrier:
             return row
         if self._op in ("action", "try", "then", "instead") and self._is_action_done:
             await database.limit_lock_waits()
-            await self.begin(database)  # is rolled back, but fails if a standby that lags was read
+            await self.begin(database)  # gets rolled back, but fails if the read hit a lagging standby
             raise Refused(NO_RECORD)
         if refusal := await self.refusal_after_restore(database):
             return self._reused(refusal)
@@ -478,22 +478,22 @@ class Barrier:
         return _Row(_REUSED, f"{CONFLICT}: {refusal}" if self._op in ("cancel", "rollback") else refusal)
 
     def _refusal_of_other_attempt(self, rows: Mapping[str, _Row]) -> str | None:
-        """Return why this call cannot build on an attempt with other payloads, or None."""
+        """Return why this call cannot build on an attempt with different payloads, or None."""
         if not self.earlier_digest:
             return None
         if self._op in redeliveries.LOOKED_UP_OPS and self._op in rows:
             is_reported = self._can_look_up and not self._is_action_done
             return attempt_refusal(self._digest, self.earlier_digest) if is_reported else None
-        if ("confirm" if self._op == "try" else self._op) in rows:  # no work is left that needs the payload
+        if ("confirm" if self._op == "try" else self._op) in rows:  # no remaining work needs the payload
             return None
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _list_steps(self, database: Database) -> str | None:
-        """Return a workflow's steps from before a restore, if the call asks for them and there are any."""
+        """Return a workflow's steps from before a restore, if the call requests them and there are any."""
         if not self._list_before_unix_s:
             return None
         prefix = step_rows.generation_prefix(self._branch_id)
-        found = await database.select(
+        rows = await database.select(
             "SELECT branch_id, op, reason, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
             " WHERE gid = ? AND created_unix_s < ? ORDER BY (branch_id LIKE ?) DESC,"
             f" (branch_id {'' if prefix else 'NOT'} LIKE ?) DESC,"
@@ -502,45 +502,45 @@ class Barrier:
             step_rows.ROWS_MAX,
         )
         generation = step_rows.generation_of(self._branch_id)
-        found = [row for row in found if step_rows.generation_of(row[0]) >= generation]
-        undone = {branch_id for branch_id, op, _, _ in found if op == "compensate"}
+        rows = [row for row in rows if step_rows.generation_of(row[0]) >= generation]
+        undone = {branch_id for branch_id, op, _, _ in rows if op == "compensate"}
         steps = {
             step_rows.StepRow(
                 "refused" if reason == REFUSED else "undone" if branch_id in undone else "done",
                 *step_rows.label_in(kind),
                 branch_id,
             )
-            for branch_id, op, reason, kind in found
+            for branch_id, op, reason, kind in rows
             if op == "action" and self._identity.has_same_content(_identity_in(kind))
         }
         return step_rows.listing(sorted(steps)) if steps or self._only_lists else None
 
     async def refusal_after_restore(self, database: Database) -> str | None:
-        """Internal: return why a first call could repeat or undo work from before a restore; None if not."""
+        """Internal: return why a first call could repeat or undo work from before a restore, or None."""
         if not self._restored_unix_s or self._op == "confirm":
             return None
         if self._trans_type == "xa" and await database.is_serializable():
             return None  # the read would wait for prepared branches, or keep this one from being prepared
-        found = await database.select(
+        rows = await database.select(
             "SELECT branch_id, op, trans_type, created_unix_s FROM dtm_barrier WHERE gid = ? AND reason = op",
             self._gid,
         )
-        undone = {branch_id for branch_id, op, _, _ in found if op in _COMPENSATES}
-        older = [kind for each, _, kind, at in found if at < self._restored_unix_s and each not in undone]
+        undone = {branch_id for branch_id, op, _, _ in rows if op in _COMPENSATES}
+        older = [kind for each, _, kind, at in rows if at < self._restored_unix_s and each not in undone]
         if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
             return BEFORE_RESTORE if older else None
         if all(self._identity.has_same_content(_identity_in(kind)) for kind in older):
-            return None  # its steps have the same numbers
+            return None  # the step numbering is unchanged
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
-        """Return whether the try is known to be lost. Record that, so that all processes refuse a retry."""
+        """Return whether the try is known to be lost, recording the loss so all processes refuse retries."""
         if row is not None:
             return row.reason == _LOST
         if not (self._requires_try or recent_tries.has(database, self._key("try"))):
             _warn_of_missing_try()
             return False
-        await self._insert(database, "try", _Row(_LOST))  # which a replica that only lags rejects
+        await self._insert(database, "try", _Row(_LOST))  # fails on a replica that is merely lagging
         return True
 
     async def _run(self, database: Database, work: Work, returns: Any) -> _Row:
@@ -574,10 +574,10 @@ class Barrier:
         return self._gid, self._branch_id, op, f"{self._calls + 1:02}"
 
     async def _rows(self, database: Database, lock: str = "") -> dict[str, _Row]:
-        """Return the rows of this branch by their operation. Raises IdReused."""
+        """Return the rows of this branch keyed by operation. Raises IdReused."""
         gid, branch_id, _, barrier_id = self._key("")
         try:
-            found = await database.select(
+            selected = await database.select(
                 "SELECT op, reason, answer, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
                 f" WHERE gid = ? AND branch_id = ? AND barrier_id = ?{lock}",
                 *(gid, branch_id, barrier_id),
@@ -586,12 +586,12 @@ class Barrier:
             if may_be_missing(database, error):
                 error.add_note(_CREATE_TABLE)
             raise
-        done = {op for op, reason, _, _ in found if reason in (op, UNFINISHED)}
+        done = {op for op, reason, _, _ in selected if reason in (op, UNFINISHED)}
         stands, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
-        for op, _, _, kind in found:
+        for op, _, _, kind in selected:
             match = self._identity.compare(_identity_in(kind))
             if match is Match.OTHER_USE:
-                if not await self._rewrite(database, op, kind):  # a standby that lags may have been read
+                if not await self._rewrite(database, op, kind):  # the read may have hit a lagging standby
                     raise RuntimeError(
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
@@ -599,7 +599,7 @@ class Barrier:
                 raise IdReused(reuse_refusal(self._digest, self._op, work_stands=stands))
             if stands and match is Match.OTHER_ATTEMPT:
                 self.earlier_digest = kind.partition(" ")[2]
-        rows = {op: _Row(reason, answer) for op, reason, answer, _ in found}
+        rows = {op: _Row(reason, answer) for op, reason, answer, _ in selected}
         for op, row in rows.items():
             if row.reason == UNFINISHED:
                 raise RuntimeError(
@@ -620,13 +620,13 @@ class Barrier:
 
 
 def _identity_in(trans_type: str) -> Identity:
-    """Return the identity in the column `trans_type`, which is `KIND:STEP~CANONICAL#FINGERPRINT DIGEST`."""
-    rest, _, digest = trans_type.partition(" ")
-    rest, _, fingerprint_hash = rest.partition("#")
-    return Identity(fingerprint_hash, (digest, rest.partition("~")[2]) if digest else None)
+    """Parse the identity from a `trans_type` column of the form `KIND:STEP~CANONICAL#FINGERPRINT DIGEST`."""
+    head, _, digest = trans_type.partition(" ")
+    head, _, fingerprint_hash = head.partition("#")
+    return Identity(fingerprint_hash, (digest, head.partition("~")[2]) if digest else None)
 
 
-@cache  # once in a process: a program whose tries have no barrier gets here with every confirm
+@cache  # once per process: if tries have no barrier, every confirm gets here
 def _warn_of_missing_try() -> None:
     logging.getLogger("quorumlog.client").warning(
         "a TCC confirm runs although its database has no record of the try. If the try has a barrier there,"
@@ -641,7 +641,7 @@ def conflict(op: str, earlier: str) -> Refused:
 
 
 def lacks_table(error: Exception) -> bool:
-    """Return whether the barrier could not read its table, so that the work has not run."""
+    """Return whether the barrier could not read its table, which means the work did not run."""
     return _CREATE_TABLE in getattr(error, "__notes__", ())
 
 
@@ -652,15 +652,15 @@ def create_table(connection: Source) -> None: ...
 def create_table(connection: Source) -> Awaitable[None] | None:
     """Create the barrier's table, `dtm_barrier`, if it does not exist. Call it when the service starts.
 
-    Participants and senders of messages need it. Its columns mean the same as in DTM, but it has additional
-    ones, so a table that DTM's client created does not work.
+    Participants and message senders need this table. It has DTM's columns plus some of its own, so a table
+    created by DTM's client does not work.
 
     Args:
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
     Raises:
-        quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
-            work. If it exists, no privilege to create is needed. See docs/transactions/databases.md.
+        quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition is
+            unusable. An existing table needs no CREATE privilege. See docs/transactions/databases.md.
     """
     return create(connection, BARRIER)
 
@@ -672,7 +672,7 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int: ...
 def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[int]:
     """Delete old rows of the barrier's table, and return how many were deleted. Call it periodically.
 
-    A duplicate that arrives after its row was deleted runs again. So keep rows for longer than any
+    A duplicate that arrives after its row was deleted runs again, so keep rows for longer than any
     transaction can take, including one that waits for an operator.
 
     Args:
@@ -692,7 +692,7 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
             before,
             _FORGET_ROWS,
         )
-        for key in keys:  # by its whole key: MySQL then locks that row, and no gap beside it
+        for key in keys:  # by full key, so MySQL locks only the row and no adjacent gap
             await database.execute(
                 "DELETE FROM dtm_barrier WHERE gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?", *key
             )
@@ -700,8 +700,8 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 
     async def remove(database: Database) -> int:
         removed = 0
-        while some := await transact(database, remove_some):
-            removed += some
+        while count := await transact(database, remove_some):
+            removed += count
         return removed
 
     removed: int | Awaitable[int] = use(connection, remove)
@@ -711,8 +711,8 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 def parameter(query: Mapping[str, Any], name: str) -> str:
     """Return a query parameter, or "". Raises ValueError if it has conflicting values."""
     get_all = getattr(query, "getall", None) or getattr(query, "getlist", None)
-    found = get_all(name) if get_all is not None and name in query else query.get(name, "")
-    values = {found} if isinstance(found, str) else {*found}
+    raw = get_all(name) if get_all is not None and name in query else query.get(name, "")
+    values = {raw} if isinstance(raw, str) else {*raw}
     if len(values) > 1:
         raise ValueError(f"the URL has different values for {name}: rename your own parameter")
     return values.pop() if values else ""
@@ -726,7 +726,7 @@ def _unix_time(query: Mapping[str, Any], name: str) -> int:
 
 
 def check_name(what: str, text: str, length_max: int) -> str:
-    """Return `text` if it is valid as a part of a key, or raise ValueError.
+    """Return `text` if it is a valid key component, or raise ValueError.
 
     Some databases ignore trailing spaces or truncate long values, which would make different keys equal.
     """

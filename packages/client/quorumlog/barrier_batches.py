@@ -1,6 +1,6 @@
-"""The barrier for many messages at once: the same rows as a `Barrier` writes, with a few statements for all.
+"""A batched barrier, which writes the same rows as `Barrier` for many messages in a few statements.
 
-Nothing here is public. The outbox's consumer uses it, and keeps the state of its partitions in the table.
+This module is internal. The outbox consumer uses it, and also stores its partition state in the table.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ class Call(NamedTuple):
 
 
 class SharedBarrier:
-    """The barrier of calls that share one transaction. Their rows are inserted together, at its end.
+    """A barrier for calls that share a transaction. Their rows are inserted together at the end.
 
-    If another transaction has recorded one of them meanwhile, that insert fails, and undoes all their work.
-    Until then a marker row stands in for them. It is visible later only if some work has committed by itself.
+    If another transaction records one of the calls first, the insert fails and rolls back all the work. Until
+    then a marker row stands in for them. It survives only if some work committed the transaction itself.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class SharedBarrier:
         self._rows: list[dict[str, str | int]] = []
 
     async def begin(self, database: Database, calls: Collection[Call]) -> set[Call]:
-        """Insert the marker, and return those of the calls that have a row already."""
+        """Insert the marker, and return the calls that already have a row."""
         await insert_rows(database, BARRIER.name, [_row(self._marker, "msg", UNFINISHED)])
         return await _recorded(database, calls)
 
@@ -52,14 +52,14 @@ class SharedBarrier:
         self._rows.append(_row(call, "msg", REFUSED, text))
 
     async def end(self, database: Database) -> None:
-        """Replace the marker with the rows of the outcomes."""
+        """Replace the marker with the outcome rows."""
         await insert_rows(database, BARRIER.name, self._rows)
         await delete(database, [self._marker])
 
     async def end_if_committed(self, database: Database, culprit: Call) -> bool:
-        """After the transaction has failed, return whether the work of `culprit` had committed it.
+        """After a failure, return whether the work of `culprit` had committed the transaction.
 
-        Then the earlier calls get their rows, and its own is left unfinished for an operator.
+        If so, the earlier calls get their rows, and the culprit's row is left unfinished for an operator.
         """
         if is_committed := bool(await _recorded(database, [self._marker])):
             await insert_rows(database, BARRIER.name, [_row(culprit, "msg", UNFINISHED)])
@@ -73,24 +73,24 @@ async def check_barrier(database: Database) -> None:
 
 
 async def record_received(database: Database, message_ids: Iterable[str], consumer: str) -> set[str]:
-    """Insert the row of `process_once` for each message that has none, and return the ids of those."""
+    """Insert a `process_once` row for each message that has none, and return those messages' ids."""
     calls = [Call(each, consumer, "action") for each in message_ids]
-    known = await _recorded(database, calls)
-    for call in sorted(known):
-        await Barrier(call.gid, STORED, consumer, call.op).rewrite(database)  # a standby may lack it
-    new = [call for call in calls if call not in known]
+    recorded = await _recorded(database, calls)
+    for call in sorted(recorded):
+        await Barrier(call.gid, STORED, consumer, call.op).rewrite(database)  # a standby may not have it
+    new = [call for call in calls if call not in recorded]
     await insert_rows(database, BARRIER.name, [_row(call, STORED, call.op) for call in new])
     return {call.gid for call in new}
 
 
 async def read_state(database: Database, partition: str) -> str:
-    """Return the text that is stored for a partition; "" if there is none, or `forget` has deleted it."""
+    """Return a partition's stored state, or "" if there is none or `forget` deleted it."""
     rows = await database.select(f"SELECT answer FROM dtm_barrier WHERE {_KEY}", *_state_key(partition))  # noqa: S608
     return str(rows[0][0]) if rows else ""
 
 
 async def swap_state(database: Database, partition: str, old: str, new: str) -> bool:
-    """Replace the text of a partition if it is still `old`, and return whether it was. Raises RowExists."""
+    """Compare and swap a partition's state, and return whether it was `old`. Raises RowExists."""
     key = _state_key(partition)
     if not old:
         await insert_rows(database, BARRIER.name, [_row(key, key.op, key.op) | {"answer": new}])
@@ -104,9 +104,9 @@ def _state_key(partition: str) -> Call:
 
 
 async def find_old(database: Database, after: str, age_s: float, limit: int) -> tuple[list[Call], str]:
-    """Read a page of the rows whose gid is above `after`, since the table has no index on their age.
+    """Scan a page of rows with a gid above `after`. The table has no index on age.
 
-    Returns the calls of messages that are older than `age_s`, and `after` for the next page: "" at the end.
+    Returns the message calls older than `age_s`, and the next page's `after`, which is "" at the end.
     """
     rows = await database.select(
         "SELECT gid, branch_id, op, barrier_id, trans_type, created_unix_s FROM dtm_barrier"
@@ -116,37 +116,37 @@ async def find_old(database: Database, after: str, age_s: float, limit: int) -> 
     before = time.time() - age_s - 1  # the column has whole seconds
     old = [Call(*key) for *key, kind, created in rows if kind in ("msg", STORED) and created <= before]
     gids = list(dict.fromkeys(gid for gid, *_ in rows))
-    complete = gids[:-1] or gids  # the last one may have further rows
+    complete = gids[:-1] or gids  # the last gid may have more rows
     return old, complete[-1] if len(rows) == limit else ""
 
 
 async def delete(database: Database, calls: Iterable[Call]) -> None:
-    """Delete the rows of calls. MySQL gets one statement for each, or it might scan and lock the table."""
+    """Delete the calls' rows. On MySQL, use one statement per row to avoid scanning and locking the table."""
     for rest_of_key, gids in _grouped(calls).items():
         for some in [[gid] for gid in gids] if database.is_mysql else [gids]:
             await database.execute(f"DELETE FROM dtm_barrier WHERE {_keys(some)}", *some, *rest_of_key)  # noqa: S608
 
 
 async def _recorded(database: Database, calls: Collection[Call]) -> set[Call]:
-    """Return those of the calls that have a row."""
-    found = set()
+    """Return the calls that have a row."""
+    recorded = set()
     async with without_scans(database):
-        for rest, gids in _grouped(calls).items():
+        for suffix, gids in _grouped(calls).items():
             query = f"SELECT gid FROM dtm_barrier WHERE {_keys(gids)}"  # noqa: S608
-            found |= {Call(gid, *rest) for (gid,) in await database.select(query, *gids, *rest)}
-    return found.intersection(calls)
+            recorded |= {Call(gid, *suffix) for (gid,) in await database.select(query, *gids, *suffix)}
+    return recorded.intersection(calls)
 
 
 def _grouped(calls: Iterable[Call]) -> dict[tuple[str, ...], list[str]]:
-    """Return the gids of calls by the rest of their key."""
-    alike: dict[tuple[str, ...], list[str]] = {}
-    for gid, *rest in calls:
-        alike.setdefault(tuple(rest), []).append(gid)
-    return alike
+    """Group the calls' gids by the remaining key columns."""
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for gid, *suffix in calls:
+        groups.setdefault(tuple(suffix), []).append(gid)
+    return groups
 
 
 def _keys(gids: Collection[str]) -> str:
-    """Return the condition for the whole keys of a group."""
+    """Return the SQL condition that matches the full keys of a group."""
     return f"gid IN ({markers(gids)}) AND branch_id = ? AND op = ? AND barrier_id = ?"
 
 

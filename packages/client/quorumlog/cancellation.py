@@ -1,6 +1,6 @@
-"""Lets a block send its last request although its task is cancelled.
+"""Shielding that lets a block send its final request even if its task is cancelled.
 
-asyncio can cancel a task while it leaves the block. anyio, and so FastAPI, cancels every later `await` too.
+asyncio can cancel a task as it exits the block. anyio (and thus FastAPI) also cancels every later `await`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ CANCELLED_WAIT_S_MAX: Final = 2.0
 the request continues in the background."""
 
 _running: Final[set[asyncio.Task[None]]] = set()
-"""The event loop has only weak references to its tasks."""
+"""Strong references to the tasks, since the event loop keeps only weak ones."""
 
 
 def shielded() -> AbstractContextManager[object]:
-    """Return a block whose `await`s anyio does not cancel."""
+    """Return a context manager that shields `await`s from anyio's cancellation."""
     with suppress(RuntimeError):  # there is no event loop
         if (anyio := sys.modules.get("anyio")) and asyncio.current_task():
             scope: AbstractContextManager[object] = anyio.CancelScope(shield=True)
@@ -31,11 +31,10 @@ def shielded() -> AbstractContextManager[object]:
 
 
 async def despite_cancellation(request: Callable[[], Awaitable[Result]]) -> Result:
-    """Return the result of an idempotent request. If it is cancelled, repeat it in a task of its own, and
-    then raise CancelledError."""
+    """Await an idempotent request. If cancelled, repeat it in a separate task, then raise CancelledError."""
 
     async def repeat() -> None:
-        with suppress(Exception):  # the caller learns only that it was cancelled
+        with suppress(Exception):  # the caller sees only the cancellation
             await request()
 
     try:
@@ -52,5 +51,5 @@ async def despite_cancellation(request: Callable[[], Awaitable[Result]]) -> Resu
             try:
                 await asyncio.wait([task], timeout=until_s - now_s())
             except asyncio.CancelledError as error:
-                cancelled = error  # anyio would swallow its own, and with it this one
+                cancelled = error  # raise the latest, since anyio would swallow its own
     raise cancelled

@@ -1,4 +1,4 @@
-"""The command line: all commands if the server is installed, and otherwise only those of the library."""
+"""The CLI entry point, which offers only the library's commands unless the server is installed."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not arguments or arguments[0] not in _PACKAGES:
         print(_WITHOUT_SERVER, file=sys.stderr)
         return 1
-    name, *rest = arguments
+    name, *options = arguments
     if argv is None and isinstance(stdout := sys.stdout, io.TextIOWrapper) and stdout.write_through:
-        # With PYTHONUNBUFFERED, Python drops the rest of a short write, and reports nothing.
+        # With PYTHONUNBUFFERED, Python silently drops the remainder of a short write.
         buffered = io.BufferedWriter(io.FileIO(stdout.fileno(), "w", closefd=False))
         sys.stdout = io.TextIOWrapper(buffered, stdout.encoding, stdout.errors, line_buffering=True)
     command = import_module(f".{_PACKAGES[name]}.command", __package__)
-    status: int = command.main(rest, f"python -m quorumlog {name}")
+    status: int = command.main(options, f"python -m quorumlog {name}")
     return status

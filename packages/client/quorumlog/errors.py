@@ -1,19 +1,19 @@
-"""The exceptions of this library. All can be pickled, so they pass through process pools and task queues.
+"""The library's exceptions. All are picklable, so they can pass through process pools and task queues.
 
-A participant raises `Refused`, and gets `NotVerified` for a call without a valid signature. Whoever begins a
-transaction gets a `TransactionError`:
+A participant raises `Refused`, and gets `NotVerified` for a call without a valid signature. The initiator of
+a transaction gets a `TransactionError`:
 
     TransactionError      will the work be done?   what to do
       Rejected            no                       correct the request: a retry is rejected again
         WorkflowNotFound  no                       check the id, or wait if its start is still in an outbox
         AlreadyCommitted  yes, by an earlier call  treat it as success
       Unavailable         no                       retry later
-      RolledBack          no, it is compensated    tell your customer; `reason` says why
+      RolledBack          no, it is compensated    inform your customer; `reason` says why
         RollingBack       no                       the same, but some compensations are still running
-        Stopped           partly                   tell an operator: nothing is compensated automatically
-      OutcomeUnknown      perhaps                  retry with the same id, or ask `Coordinator.find`
+        Stopped           partly                   alert an operator: nothing is compensated automatically
+      OutcomeUnknown      unknown                  retry with the same id, or call `Coordinator.find`
         PolicyUnmet       unless a zone is lost    the same: it is stored, but on too few members
-      NeedsAttention      perhaps                  tell an operator: a workflow is blocked
+      NeedsAttention      unknown                  alert an operator: a workflow is blocked
 
 Before you do the work again under a new id, check that the error's `may_be_committed` is false.
 """
@@ -35,26 +35,26 @@ class Refused(Exception):
 
 
 class InvalidPayload(Refused):
-    """Internal: a refusal by the library, because a payload does not fit. A message is retried instead."""
+    """Internal: the library's refusal of an invalid payload. A message is retried instead."""
 
 
 class UnclearAnswer(ConnectionError):
-    """Internal: a participant's answer that may be a success or a refusal."""
+    """Internal: a participant's response that could be a success or a refusal."""
 
 
 class NotVerified(Exception):
     """A participant could not verify the signature of a call. The message says why, and contains no secret.
 
-    Respond with 401 and the message. The call has had no effect, and the coordinator retries it.
+    Respond with 401 and the message. The call had no effect, and the coordinator retries it.
     """
 
 
 class StepFailed(Exception):
-    """A step of a workflow has failed or timed out in the last attempt that its `Retry` allows.
+    """A workflow step failed or timed out on the last attempt that its `Retry` allows.
 
-    Unlike after `Refused`, the step may have had its effect. The workflow may catch this. Otherwise it is
-    rolled back, and the step is compensated too. `__cause__` has the class and the message of the last error,
-    as the journal has recorded them.
+    Unlike with `Refused`, the step may have taken effect. The workflow may catch this exception. Otherwise
+    the workflow is rolled back, and the failed step is compensated too. `__cause__` has the last error's
+    class and message as recorded in the journal.
     """
 
     def __init__(self, step: str, attempts: int, cause: str) -> None:
@@ -71,7 +71,7 @@ class StepFailed(Exception):
 
 
 class TransactionError(Exception):
-    """The base class of all errors that the initiator of a transaction or workflow gets."""
+    """Base class for errors raised to the initiator of a transaction or workflow."""
 
     may_be_committed = True
     """Whether work under this id may be committed, by this attempt or an earlier one. If so, a new id could
@@ -81,10 +81,10 @@ class TransactionError(Exception):
     def __init__(self, gid: str, text: str) -> None:
         super().__init__(f"transaction {gid}: {text}" if gid else text)
         self.gid = gid
-        """The id of the transaction, or "" if the error concerns no single one."""
+        """The id of the transaction, or "" if the error is not specific to one."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The default calls the class with `args`, which has the finished message, not its arguments.
+        # The default would call the class with `args`, which holds the formatted message instead.
         return Exception.__new__, (type(self), *self.args), self.__dict__
 
 
@@ -93,32 +93,32 @@ class Rejected(TransactionError):
 
 
 class WorkflowNotFound(Rejected):
-    """The service has no workflow with this id: it has not been started yet, or the cluster has forgotten it.
+    """The service has no workflow with this id: it has not started yet, or the cluster has forgotten it.
 
-    After `start_in_transaction`, that is so until a relay has delivered the start.
+    After `start_in_transaction`, this is raised until a relay delivers the start.
     """
 
 
 class AlreadyCommitted(Rejected):
-    """An earlier attempt with this id has committed the transaction, and the coordinator completes it.
+    """An earlier attempt with this id committed the transaction, and the coordinator will complete it.
 
-    Despite the base class, this means success: only the repetition is rejected. Do not begin the work again
-    under another id. To tell it from other rejections, catch it first.
+    Despite the base class, this means success: only the repeat is rejected. Do not redo the work under
+    another id. Catch it before `Rejected` to distinguish it from other rejections.
     """
 
 
 class Unavailable(TransactionError):
-    """No node of the coordinator could take the request, and it had no effect. It is safe to retry."""
+    """No coordinator node could accept the request, and it had no effect. It is safe to retry."""
 
     is_rolled_back = False
-    """Whether this has ended a TCC or XA block, which is rolled back. Its retry then needs a new id."""
+    """Whether this error ended a TCC or XA block, which is rolled back. A retry then needs a new id."""
 
 
 class RolledBack(TransactionError):
     """The transaction failed, and its compensations have run.
 
-    `may_be_committed` says whether that has undone all its work.
-    The subclasses promise less: see `RollingBack` and `Stopped`. To tell them apart, catch them first.
+    Check `may_be_committed` to see whether any work may remain. The subclasses `RollingBack` and `Stopped`
+    give weaker guarantees, so catch them first to handle them separately.
     """
 
     _STATE = "rolled back"
@@ -131,7 +131,7 @@ class RolledBack(TransactionError):
 
     @staticmethod
     def _may_be_committed(refusal: Refusal) -> bool:
-        """Return the answer where only the reason is known, as from DTM or from an old journal."""
+        """Infer `may_be_committed` from the reason alone, as is necessary for DTM or an old journal."""
         return refusal.work_may_stand
 
 
@@ -142,7 +142,7 @@ class RollingBack(RolledBack):
 
     @staticmethod
     def _may_be_committed(refusal: Refusal) -> bool:
-        return refusal.work_stands or not refusal.no_work_stands  # a compensation may yet meet earlier work
+        return refusal.work_stands or not refusal.no_work_stands  # a compensation may still find earlier work
 
 
 class Stopped(RolledBack):
@@ -167,15 +167,15 @@ class OutcomeUnknown(TransactionError):
 
 
 class OnlyPrepared(OutcomeUnknown, Unavailable):
-    """Internal: the ack policy is unmet, so no work was begun. The transaction is stored, and may time out.
+    """Internal: the ack policy is unmet, so no work was started. The transaction is stored, and may time out.
 
-    It is also Unavailable, so that a program which catches that retries it.
+    It subclasses Unavailable so that programs that catch Unavailable retry it.
     """
 
 
 class PolicyUnmet(OutcomeUnknown):
     """The request is stored on a majority of the cluster, but its ack policy requires more members.
 
-    The coordinator carries the request out, unless the members that have it are lost for good first. Retry
-    with the same id: that changes nothing, and succeeds once the policy is met.
+    The coordinator executes the request unless the members that store it are permanently lost first. Retrying
+    with the same id is harmless, and succeeds once the policy is met.
     """

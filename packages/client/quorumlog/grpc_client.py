@@ -1,4 +1,4 @@
-"""Calls the gRPC methods of participants, for the first phase of TCC and XA. It imports grpcio on first use.
+"""A gRPC client for the first phase of TCC and XA. grpcio is imported on first use.
 
 Programs with and without an event loop both use grpcio's blocking channels, and wait for a call's future.
 """
@@ -38,8 +38,8 @@ class GrpcReply(NamedTuple):
 
 def check_direct(url: str) -> None:
     """Raise ValueError if the URL of a gRPC method names a service instead of one address."""
-    found = URL.fullmatch(url)
-    if (found and (found["name"] or found["endpoints"])) or ".quorumlog.alt/" in url:
+    match = URL.fullmatch(url)
+    if (match and (match["name"] or match["endpoints"])) or ".quorumlog.alt/" in url:
         raise ValueError(
             "the initiator calls a try or an XA branch itself, and resolves no service names:"
             " give one HOST:PORT"
@@ -68,11 +68,11 @@ class GrpcClient:
         headers: Mapping[str, str],
     ) -> GrpcReply:
         """Call a method once. Raises ValueError before anything is sent, and ImportError without grpcio."""
-        found = URL.fullmatch(url)
-        assert found is not None
-        server = found["bare"] or found["authority"], found["scheme"] == "grpcs"
-        metadata = to_metadata(found["method"], params, with_trace(headers, current_trace()), message, keys)
-        method = self._channel(*server).unary_unary(found["method"])
+        match = URL.fullmatch(url)
+        assert match is not None
+        server = match["bare"] or match["authority"], match["scheme"] == "grpcs"
+        metadata = to_metadata(match["method"], params, with_trace(headers, current_trace()), message, keys)
+        method = self._channel(*server).unary_unary(match["method"])
         call = method.future(message, timeout=timeout_s, metadata=metadata)
         ended: Future[None] = Future()
         ended.set_running_or_notify_cancel()
@@ -82,7 +82,7 @@ class GrpcClient:
         finally:
             call.cancel()
         code = call.code().name
-        if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):  # the next call dials again, without a backoff
+        if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):  # make the next call redial without backoff
             self._channels.pop(server, None)
         return GrpcReply(code, call.details() or "", call.result() if code == "OK" else b"")
 
@@ -102,6 +102,6 @@ class GrpcClient:
 
 
 def _system_cas() -> bytes | None:
-    """Return the CAs that https trusts. grpcio would use a list of its own."""
+    """Return the CAs trusted for HTTPS. By default, grpcio uses its own list."""
     path = ssl.get_default_verify_paths().cafile
     return Path(path).read_bytes() if path else None

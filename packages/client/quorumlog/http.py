@@ -24,9 +24,9 @@ Result = TypeVar("Result")
 CONNECT_TIMEOUT_S: Final = 2.0
 """The timeout for each address of a host. It does not include the lookup."""
 LATE_POLL_S: Final = 0.1
-"""How often a request whose response is late asks whether to give up."""
+"""How often a request with an overdue response checks whether to give up."""
 ANSWER_BYTES_MAX: Final = 16 << 20
-"""Keeps a server from exhausting memory. The largest regular response, a transaction with its payloads, has
+"""Keeps a server from exhausting memory. The largest normal response, a transaction with its payloads, is
 about 1 MiB."""
 IDLE_MAX: Final = 64
 """Idle connections per server. Each holds a file descriptor."""
@@ -38,33 +38,33 @@ _PLAIN_HEAD: Final = re.compile(
     rb"HTTP/1\.1 200 OK\r\n(?:(?:Content-Type|Date|quorumlog-(?!barrier)[a-z-]+): [ -~]*\r\n)*"
     rb"Content-Length: (?P<length>\d{1,6})\r\n\r\n"
 )
-"""The coordinator's usual response. All others are left to h11."""
+"""Matches the coordinator's usual response head. All other responses are parsed by h11."""
 
 
 class Reply(NamedTuple):
-    """A server's response, or the reason why there is none."""
+    """A server's response, or the reason for its absence."""
 
     status: int
-    """0 if there was no response; `text` then says why."""
+    """0 if there was no response, in which case `text` gives the reason."""
     text: str
     was_sent: bool = True
     """Whether the request may have had an effect."""
     is_unreachable: bool = False
-    """Whether no connection to the server could be established."""
+    """Whether connecting to the server failed."""
     is_tls_failure: bool = False
-    """Whether that is because TLS is misconfigured, so that a retry would fail as well."""
+    """Whether the failure is a TLS misconfiguration, so that a retry would fail too."""
     was_resent: bool = False
-    """Whether this answers a second copy of the request, because a pooled connection broke."""
+    """Whether the request was resent because a pooled connection broke."""
     has_barrier: bool = False
-    """Whether a participant has sent `BARRIER_HEADERS`."""
+    """Whether the participant sent `BARRIER_HEADERS`."""
     is_from_follower: bool = False
-    """Whether a node says that the leader would have answered sooner."""
+    """Whether the node reported that it is a follower, so the leader would respond faster."""
     is_compressed: bool = False
-    """Whether the body has a content encoding, so that `text` is not what the server has said."""
+    """Whether the body has a content encoding, so that `text` is undecoded."""
 
     @property
     def verdict(self) -> str:
-        """What it means as a participant's answer (`answers.verdict`)."""
+        """The result, if this is a participant's response (`answers.verdict`)."""
         return verdict(self.status, None if self.is_compressed else self.text)
 
 
@@ -77,7 +77,7 @@ class _Server(NamedTuple):
 
 
 class _Deadline(NamedTuple):
-    """Ends a request at the time `at`, or from `late_at` on as soon as `gives_up` returns true."""
+    """A request deadline that expires at `at`, or any time after `late_at` once `gives_up` returns true."""
 
     io: Io
     at: float
@@ -85,13 +85,13 @@ class _Deadline(NamedTuple):
     gives_up: Callable[[], bool]
 
     def check(self) -> None:
-        """Raise TimeoutError if the request is to end."""
+        """Raise TimeoutError if the deadline has expired."""
         now = self.io.now()
         if now >= self.at or (now >= self.late_at and self.gives_up()):
             raise TimeoutError
 
     async def wait(self, step: Callable[[float], Awaitable[Result]]) -> Result:
-        """Return the result of `step`, which takes a deadline, and can be called again after that."""
+        """Return the result of `step`, which takes a deadline and can be called again after timing out."""
         while True:
             try:
                 return await step(min(self.at, max(self.late_at, self.io.now() + LATE_POLL_S)))
@@ -102,7 +102,7 @@ class _Deadline(NamedTuple):
 
 
 def _is_deadline(error: Exception) -> bool:
-    """Return whether our own deadline has passed. The TimeoutError of TCP has an error number."""
+    """Return whether the error is our own deadline expiring. A TCP timeout has an errno."""
     return isinstance(error, TimeoutError) and error.errno is None
 
 
@@ -112,7 +112,7 @@ class _Request(NamedTuple):
     server: _Server
     event: h11.Request
     head: bytes
-    """All lines before Content-Length."""
+    """The serialized lines that precede Content-Length."""
 
 
 class _Connection:
@@ -266,17 +266,17 @@ class HttpClient:
         return _Connection(await self._connect(server, deadline), owner), True
 
     async def _connect(self, server: _Server, deadline: _Deadline) -> Stream:
-        """Connect to the first address of a server that accepts."""
+        """Connect to the first of a server's addresses that accepts the connection."""
         addresses = await deadline.wait(partial(host_named(server.host).resolve, self._io))
-        for known in [*self._idle] if server.address else ():
-            if known.host == server.host and known.address not in addresses:
-                await self._close_idle(known)
+        for pooled in [*self._idle] if server.address else ():
+            if pooled.host == server.host and pooled.address not in addresses:
+                await self._close_idle(pooled)
         if server.address and server.address not in addresses:
             raise OSError(f"{server.host} no longer has the address {server.address}")
         untried = [server.address] if server.address else [*addresses]
         tls = None
         if server.scheme == "https":
-            tls = _trusted() if self._tls is None else self._tls.context()
+            tls = _default_tls_context() if self._tls is None else self._tls.context()
         while True:
             until = min(deadline.at, self._io.now() + CONNECT_TIMEOUT_S)
             try:
@@ -293,7 +293,7 @@ class HttpClient:
 
 
 @cache
-def _trusted() -> ssl.SSLContext:
+def _default_tls_context() -> ssl.SSLContext:
     context = ssl.create_default_context()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
     return context

@@ -1,4 +1,4 @@
-"""The client with which a service, the initiator, begins transactions and learns their outcome.
+"""The client that an initiator uses to start transactions and get their outcomes.
 
 `Coordinator` is for asyncio, and `SyncCoordinator` for all other programs.
 """
@@ -60,7 +60,7 @@ logger = logging.getLogger("quorumlog.client")
 
 
 class Found(NamedTuple):
-    """The state of a transaction, as `Coordinator.find` returns it.
+    """The state of a transaction, as returned by `Coordinator.find`.
 
     Attributes:
         status: "prepared" (not decided yet), "submitted" (running), "aborting" (being rolled back), "succeed"
@@ -73,12 +73,12 @@ class Found(NamedTuple):
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it has failed because an operator stopped it. Its finished steps are not compensated."""
+        """Whether it failed because an operator stopped it. Its finished steps are not compensated."""
         return isinstance(self, _FoundStopped)
 
 
 class _FoundStopped(Found):
-    """A class instead of a third field, which would break programs that unpack a `Found`."""
+    """A subclass rather than a third field, which would break programs that unpack a `Found`."""
 
     __slots__ = ()
 
@@ -88,12 +88,12 @@ class _NotRecorded(LookupError):
 
 
 def _no_work(handle: Any) -> None:
-    """Stands for the work of a message where only its recorded result may be returned."""
+    """Raise in place of a message's work when only its recorded result may be returned."""
     raise _NotRecorded("the table dtm_barrier has no row for this message")
 
 
 class Coordinator:
-    """An asyncio client of the coordinator, the service that drives distributed transactions to their end.
+    """An asyncio client for the coordinator, which drives distributed transactions to completion.
 
         async with Coordinator("http://127.0.0.1:36789,http://127.0.0.1:36799") as coordinator:
             saga = Saga(tags=["order-1"])
@@ -101,8 +101,8 @@ class Coordinator:
             saga.step(f"{BANK_B}/give", compensate=f"{BANK_B}/take", payload={"sum": 30})
             await coordinator.run(saga)
 
-    Requests are idempotent, and are retried with backoff on all nodes. Share one client in a service, and
-    close it at the end or use `async with`. All its errors derive from `TransactionError`.
+    Requests are idempotent and are retried with backoff across all nodes. Share one client per service, and
+    close it when done or use `async with`. All errors derive from `TransactionError`.
     """
 
     _io: ClassVar[Io] = LoopIo()
@@ -130,7 +130,7 @@ class Coordinator:
             cert, key: PEM files with a client certificate and its private key, if the nodes require one.
                 Default to the environment variables QUORUMLOG_CERT and QUORUMLOG_KEY.
             timeout_s: The timeout of each request in seconds, including its retries. Defaults to 30. If no
-                node accepts connections, requests fail after five seconds, and later ones fail at once.
+                node accepts connections, requests fail after five seconds, and later ones fail immediately.
             signing_secret: One or more secrets that sign the calls of `tcc` and `xa` blocks. Defaults to the
                 environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
@@ -155,11 +155,11 @@ class Coordinator:
         """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
 
         Raises:
-            RolledBack: The same saga was submitted before, and has failed.
+            RolledBack: The same saga was submitted before and failed.
             Rejected: The request is invalid or not authorized, or a different transaction has the same id.
-            Unavailable: No node could take the request. It had no effect, and is safe to retry.
+            Unavailable: No node could accept the request. It had no effect, and is safe to retry.
             OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same id, or call
-                `find`. The subclass `PolicyUnmet` says that it is stored, but that the ack policy is unmet.
+                `find`. The subclass `PolicyUnmet` means that the saga is stored but the ack policy is unmet.
         """
         return await self._post("submit", saga.to_wire())
 
@@ -184,8 +184,8 @@ class Coordinator:
             async with coordinator.tcc() as tries:
                 seat = await tries.call(try_url, confirm_url, cancel_url, {"flight": "LH1"})
 
-        When the block ends, the coordinator confirms all branches in the background. If the block raises, or
-        a try has not succeeded, it cancels them all.
+        When the block exits, the coordinator confirms all branches in the background. If the block raises or
+        any try did not succeed, it cancels them all.
 
         Args:
             transaction: The id and options. Defaults to `Tcc()`.
@@ -193,8 +193,8 @@ class Coordinator:
         Raises:
             RolledBack: A try did not succeed, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
-                raised on entry, so the block does not run again.
+            AlreadyCommitted: An earlier attempt with this id succeeded. This subclass of `Rejected` is raised
+                on entry, so the block does not run again.
             Rejected, Unavailable, OutcomeUnknown: As for `submit`.
         """
         transaction = transaction or Tcc()
@@ -209,8 +209,8 @@ class Coordinator:
             async with coordinator.xa() as branches:
                 await branches.call("http://127.0.0.1:8081/take", {"count": 3})
 
-        When the block ends, the coordinator commits all branches in the background. If the block raises, or a
-        branch is not prepared, it rolls them all back.
+        When the block exits, the coordinator commits all branches in the background. If the block raises or
+        any branch is not prepared, it rolls them all back.
 
         Args:
             transaction: The id and options. Defaults to `Xa()`.
@@ -218,8 +218,8 @@ class Coordinator:
         Raises:
             RolledBack: A branch was not prepared, or the transaction timed out. Usually the subclass
                 `RollingBack`.
-            AlreadyCommitted: An earlier attempt with this id has succeeded. A subclass of `Rejected`. It is
-                raised on entry, so the block does not run again.
+            AlreadyCommitted: An earlier attempt with this id succeeded. This subclass of `Rejected` is raised
+                on entry, so the block does not run again.
             Rejected, Unavailable, OutcomeUnknown: As for `submit`.
         """
         transaction = transaction or Xa()
@@ -247,13 +247,13 @@ class Coordinator:
 
     @asynccontextmanager
     async def _checking_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
-        """Let AlreadyCommitted pass only if the decision meets the ack policy, as any success must."""
+        """Propagate AlreadyCommitted only if the decision meets the ack policy, as any success must."""
         try:
             yield
         except AlreadyCommitted:
             try:
                 await self._post("submit", transaction.to_wire())  # a duplicate, which only waits
-            except (Unavailable, Rejected) as error:  # either would say that the work is not done
+            except (Unavailable, Rejected) as error:  # either would imply that the work is not done
                 raise OutcomeUnknown(
                     transaction.gid, "it has committed, but the ack policy could not be checked"
                 ) from error
@@ -267,7 +267,7 @@ class Coordinator:
                 `cancel` and `data` for TCC, or `url` for XA.
 
         Raises:
-            RolledBack: The transaction has been rolled back.
+            RolledBack: The transaction was rolled back.
             TransactionError: The request failed, as for `submit`.
         """
         try:
@@ -278,13 +278,13 @@ class Coordinator:
             ) from error
 
     async def send(self, message: Message, connect: Source, work: Work) -> Json:
-        """Run `work` in a local database transaction, and have `message` delivered if that commits.
+        """Run `work` in a local database transaction, and deliver `message` if it commits.
 
         Args:
-            message: The calls to make. They are made in the background.
-            connect: The service's database: a function that opens a connection, such as `lambda:
-                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-                `django.db.connection`. It needs the table of `create_table`.
+            message: The calls to make in the background.
+            connect: The service's database: a function that opens a connection, such as
+                `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg
+                pool; or `django.db.connection`. Call `create_table` on it first.
             work: Called with a cursor, connection or session. It returns a JSON value, and must neither
                 commit nor roll back. It takes effect at most once for each message id.
 
@@ -292,13 +292,13 @@ class Coordinator:
             The result of `work`. A retry with the same id returns the recorded result.
 
         Raises:
-            AlreadyCommitted: An earlier attempt with this id has succeeded, but its result cannot be read.
-            OutcomeUnknown: It is open whether the message is stored, or whether an earlier attempt commits.
-                `work` has not run. Retry with the same id.
+            AlreadyCommitted: An earlier attempt with this id succeeded, but its result cannot be read.
+            OutcomeUnknown: It is unknown whether the message is stored, or whether an earlier attempt will
+                commit. `work` has not run. Retry with the same id.
             TransactionError: The coordinator did not accept the message. Usually `work` has not run.
-            Exception: Whatever `work` or the database raises. Nothing was committed, and nothing will be
-                delivered. Only if the database stops responding, its standby may lack the commit, or the
-                caller is interrupted, is the outcome open until the coordinator checks back.
+            Exception: Whatever `work` or the database raises. Nothing was committed or will be delivered,
+                unless the database stopped responding, the commit may have missed its standby, or the caller
+                was interrupted. The outcome is then unknown until the coordinator checks back.
         """
         digest, body = message._digest(), message.to_wire()
         has_fingerprint = fingerprints.FIELD in body
@@ -319,7 +319,7 @@ class Coordinator:
         try:
             await self._decide("submit", body, denied=Unavailable)
         except PolicyUnmet:
-            pass  # the prepared message has met the policy, so a check-back could replace this request
+            pass  # the prepared message met the policy, so a check-back could replace this request
         except (Unavailable, OutcomeUnknown):
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
@@ -329,7 +329,7 @@ class Coordinator:
     ) -> tuple[Json, str]:
         """Commit the local transaction of a prepared message, or abort the message.
 
-        Return the result, and the digest of the attempt that has committed.
+        Return the result, and the digest of the attempt that committed.
         """
         hashed = message._fingerprint_hash()
         barrier = partial(
@@ -337,9 +337,9 @@ class Coordinator:
         )
 
         async def commit() -> tuple[Json, str]:
-            own = barrier()
-            call = partial(own.call_on, work=work, returns=returns)
-            return await self._use(connect, lambda: use(connect, call)), own.earlier_digest or digest
+            attempt = barrier()
+            call = partial(attempt.call_on, work=work, returns=returns)
+            return await self._use(connect, lambda: use(connect, call)), attempt.earlier_digest or digest
 
         try:
             return await commit()
@@ -358,7 +358,7 @@ class Coordinator:
             return await commit()
 
     async def _earlier_result(self, message: Message, connect: Source, work: Work) -> Json:
-        """Return what `work` returned when the message was committed. Never runs it."""
+        """Return the recorded result of `work` for a committed message, without running it."""
         barrier = Barrier(message.gid, message.KIND, "00", "msg")
 
         def read() -> Any:
@@ -372,7 +372,7 @@ class Coordinator:
             ) from error
 
     async def _use(self, connect: Source, function: Callable[[], Any]) -> Any:
-        """Return the result of a function that uses the database `connect`. It blocks no event loop."""
+        """Call a function that uses the database `connect`, without blocking the event loop."""
         if isinstance(self._io, LoopIo) and "django.db" in sys.modules:
             from .databases import django
 
@@ -381,7 +381,7 @@ class Coordinator:
         return await self._io.call(function)
 
     async def find(self, gid: str) -> Found | None:
-        """Return the state of the transaction with the id `gid`; None if the coordinator does not know it.
+        """Return the state of transaction `gid`, or None if the coordinator has no record of it.
 
         Raises:
             Rejected: The request is invalid or not authorized.
@@ -390,11 +390,11 @@ class Coordinator:
         reply = await self._nodes.get("query", gid)
         if reply.status != 200:
             raise Rejected(gid, f"{reply.status}: {message_of(reply)}")
-        found = content_of(reply)["transaction"]
-        if not found:
+        record = content_of(reply)["transaction"]
+        if not record:
             return None
-        kind = _FoundStopped if found.get("stopped") else Found
-        return kind(found["status"], found.get("rollback_reason", ""))
+        kind = _FoundStopped if record.get("stopped") else Found
+        return kind(record["status"], record.get("rollback_reason", ""))
 
     async def _prepare(self, body: Mapping[str, Any]) -> Reply:
         """Begin a transaction, which must be safely stored before any work is done."""
@@ -402,7 +402,7 @@ class Coordinator:
             reply = await self._request("prepare", body)
             read_ack(ack_field_of(reply), body["gid"])
             return reply
-        except PolicyUnmet as error:  # it would say that the coordinator carries the work out
+        except PolicyUnmet as error:  # PolicyUnmet would imply that the work gets executed
             raise OnlyPrepared(
                 body["gid"],
                 "the cluster's ack policy is unmet, so this attempt has begun no work. But the transaction is"
@@ -417,7 +417,7 @@ class Coordinator:
         return read_ack(ack_field_of(await self._request(path, body, denied)), body["gid"])
 
     async def _request(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Reply:
-        """Post a request, and raise the error for a rejection: `denied`, if the token is refused."""
+        """Post a request, and raise on rejection. `denied` is the error raised for a rejected token."""
         try:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
@@ -450,8 +450,8 @@ class Coordinator:
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> bool:
         """Roll a prepared transaction back because of `error`, which the caller then raises.
 
-        Return whether the coordinator has stored that decision. Raises Stopped or AlreadyCommitted if `error`
-        promises a rollback that an operator or another attempt prevented.
+        Return whether the coordinator stored the decision. Raises Stopped or AlreadyCommitted if `error`
+        implies a rollback that an operator or another attempt prevented.
         """
         reason = type(error).__name__  # the message may contain sensitive values
         if isinstance(error, RolledBack):
@@ -460,7 +460,7 @@ class Coordinator:
             reason = str(error)
         body = {"gid": transaction.gid, "trans_type": transaction.KIND, "rollback_reason": reason}
         try:
-            with suppress(PolicyUnmet):  # it is carried out
+            with suppress(PolicyUnmet):  # the abort still takes effect
                 await self._decide("abort", body)
         except Stopped as stopped:
             if isinstance(error, RolledBack):
@@ -486,11 +486,11 @@ class BlockingCoordinator(Coordinator):
 
 
 class SyncCoordinator:
-    """A blocking client of the coordinator, the service that drives distributed transactions to their end.
+    """A blocking client for the coordinator, which drives distributed transactions to completion.
 
-    It is `Coordinator` for programs without asyncio. Requests are idempotent, and are retried with backoff on
-    all nodes. Threads may share one client. Close it at the end, or use `with`. Inside a running event loop,
-    which they would block, its requests raise RuntimeError.
+    This is `Coordinator` for programs without asyncio. Requests are idempotent and are retried with backoff
+    across all nodes. The client is thread-safe. Close it when done, or use `with`. Requests raise
+    RuntimeError inside a running event loop, which they would block.
     """
 
     def __init__(
@@ -504,7 +504,7 @@ class SyncCoordinator:
         timeout_s: float = TIMEOUT_S,
         signing_secret: Secrets = None,
     ) -> None:
-        """Create a client, which connects on first use. The arguments are those of `Coordinator`."""
+        """Create a client, which connects on first use. The arguments are the same as for `Coordinator`."""
         self._coordinator = BlockingCoordinator(
             urls,
             token=token,
@@ -528,7 +528,7 @@ class SyncCoordinator:
     def submit(self, saga: Saga) -> Ack:
         """Submit `saga`, and return once the coordinator has stored it. The coordinator will finish it.
 
-        The exceptions are those of `Coordinator.submit`.
+        Raises the same exceptions as `Coordinator.submit`.
         """
         return run_outside_loop(self._coordinator.submit(saga))
 
@@ -546,10 +546,10 @@ class SyncCoordinator:
             with coordinator.tcc() as tries:
                 seat = tries.call(try_url, confirm_url, cancel_url, {"flight": "LH1"})
 
-        When the block ends, the coordinator confirms all branches in the background. If the block raises, or
-        a try has not succeeded, it cancels them all.
+        When the block exits, the coordinator confirms all branches in the background. If the block raises or
+        any try did not succeed, it cancels them all.
 
-        The argument and the exceptions are those of `Coordinator.tcc`.
+        See `Coordinator.tcc` for the argument and exceptions.
         """
         with _blocking(self._coordinator.tcc(transaction)) as tries:
             yield SyncTries(tries)
@@ -561,24 +561,23 @@ class SyncCoordinator:
             with coordinator.xa() as branches:
                 branches.call("http://127.0.0.1:8081/take", {"count": 3})
 
-        When the block ends, the coordinator commits all branches in the background. If the block raises, or a
-        branch is not prepared, it rolls them all back.
+        When the block exits, the coordinator commits all branches in the background. If the block raises or
+        any branch is not prepared, it rolls them all back.
 
-        The argument and the exceptions are those of `Coordinator.xa`.
+        See `Coordinator.xa` for the argument and exceptions.
         """
         with _blocking(self._coordinator.xa(transaction)) as branches:
             yield SyncBranches(branches)
 
     def send(self, message: Message, connect: Source, work: Work) -> Json:
-        """Run `work` in a local database transaction, and have `message` delivered if that commits.
+        """Run `work` in a local database transaction, and deliver `message` if it commits.
 
-        The arguments, the result and the exceptions are those of `Coordinator.send`. The database must be
-        synchronous.
+        See `Coordinator.send` for the arguments, result and exceptions. The database must be synchronous.
         """
         return run_outside_loop(self._coordinator.send(message, connect, work))
 
     def find(self, gid: str) -> Found | None:
-        """Return the state of the transaction with the id `gid`; None if the coordinator does not know it.
+        """Return the state of transaction `gid`, or None if the coordinator has no record of it.
 
         Raises:
             Rejected: The request is invalid or not authorized.
@@ -600,7 +599,7 @@ def _blocking(block: AbstractAsyncContextManager[Phase]) -> Iterator[Phase]:
 
 
 def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: float = TIMEOUT_S) -> None:
-    """Run one saga with a temporary `SyncCoordinator`, and block until it has succeeded. For scripts.
+    """Run one saga with a temporary `SyncCoordinator`, and block until it succeeds. Meant for scripts.
 
     Args:
         saga: The saga to run.
@@ -611,7 +610,7 @@ def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: 
 
     Raises:
         RolledBack: The saga failed.
-        Rejected, Unavailable: The request is invalid, or no node could take it. It had no effect.
+        Rejected, Unavailable: The request is invalid, or no node could accept it. It had no effect.
         OutcomeUnknown: No definite answer arrived within `timeout_s`. Retry with the same saga.
         RuntimeError: This was called inside a running event loop.
     """
@@ -625,12 +624,12 @@ def nodes_at(
     """Return the nodes for these settings, with defaults from the environment. Raises ValueError."""
     if timeout_s <= 0:
         raise ValueError("timeout_s must be more than 0")
-    found = urls_of(urls)
+    base_urls = urls_of(urls)
     token = (os.environ.get(TOKEN_VARIABLE, "") if token is None else token).strip()
     if not token.isprintable():
         raise ValueError(f"the token, or {TOKEN_VARIABLE}, must be one line of printable characters")
-    tls = ClientTls(files) if any(urlsplit(url).scheme == "https" for url in found) else None
-    return Nodes(io, found, token, timeout_s, tls)
+    tls = ClientTls(files) if any(urlsplit(url).scheme == "https" for url in base_urls) else None
+    return Nodes(io, base_urls, token, timeout_s, tls)
 
 
 def urls_of(setting: str | Sequence[str] | None) -> list[str]:
@@ -646,6 +645,6 @@ def parse_urls(setting: str | Sequence[str]) -> list[str]:
         raise ValueError("no address of the coordinator is given")
     for number, url in enumerate(urls, 1):
         if not _BASE_URL.fullmatch(url):
-            # Do not show it: it may have a password.
+            # Do not include the URL, which may contain a password.
             raise ValueError(f"address {number} of the coordinator is not like http://127.0.0.1:36789")
     return urls

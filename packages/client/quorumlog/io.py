@@ -28,10 +28,10 @@ Result = TypeVar("Result")
 
 CHUNK_BYTES: Final = 65_536
 REQUESTS_MAX: Final = 100
-"""Concurrent requests per event loop; further ones wait. Each holds a file descriptor, and a process often
-has only 1,024. Without an event loop, the number of threads is the limit."""
+"""The concurrent request limit per event loop. Each request holds a file descriptor, and a process often has
+only 1,024. Without an event loop, the number of threads is the limit."""
 KEEPALIVE_PROBES_MAX: Final = 4
-"""A connection is closed after so many unanswered probes, which take a minute."""
+"""A connection is closed after this many unanswered probes, which take a minute."""
 
 
 def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -48,7 +48,7 @@ def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
 def run_outside_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine that blocks on other services. Raises RuntimeError inside an event loop.
 
-    It would block that loop, and the service could not even take part in its own transaction.
+    Blocking the loop would stop the service from participating even in its own transaction.
     """
     try:
         asyncio.get_running_loop()
@@ -64,7 +64,7 @@ class Stream(Protocol):
     """A connection to a server. Its methods raise OSError, which includes TimeoutError."""
 
     def send(self, data: bytes) -> None:
-        """Queue a request. It is sent while `receive` waits, if not before."""
+        """Queue a request. It is sent at the latest while `receive` waits."""
 
     async def receive(self, deadline: float) -> bytes:
         """Return the bytes that have arrived, or b"" at the end of the stream. After the deadline has passed,
@@ -80,7 +80,7 @@ class Io(Protocol):
     async def sleep(self, seconds: float) -> None: ...
 
     def owner(self) -> object:
-        """Return what connections opened now belong to: this process, or this event loop."""
+        """Return the owner of connections opened now: this process or this event loop."""
 
     def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         """Hold one of the slots that limit concurrent requests. Raises TimeoutError if none becomes free."""
@@ -107,7 +107,7 @@ class BlockingIo:
         time.sleep(seconds)  # noqa: ASYNC251 - nothing else runs in this coroutine's thread
 
     def owner(self) -> object:
-        return os.getpid()  # servers such as gunicorn fork after they have loaded the program
+        return os.getpid()  # servers such as gunicorn fork after loading the program
 
     def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         return nullcontext()
@@ -118,7 +118,7 @@ class BlockingIo:
     async def connect(
         self, host: str, address: tuple[str, int], tls: ssl.SSLContext | None, deadline: float
     ) -> Stream:
-        connected = socket.create_connection(address, _left_s(deadline))
+        connected = socket.create_connection(address, _remaining_s(deadline))
         try:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
@@ -148,21 +148,21 @@ class _Socket:
 
     async def receive(self, deadline: float) -> bytes:
         while self._unsent:
-            self._socket.settimeout(_left_s(deadline))
+            self._socket.settimeout(_remaining_s(deadline))
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        self._socket.settimeout(_left_s(deadline))
+        self._socket.settimeout(_remaining_s(deadline))
         return self._socket.recv(CHUNK_BYTES)
 
     async def close(self) -> None:
         self._socket.close()
 
 
-def _left_s(deadline: float) -> float:
+def _remaining_s(deadline: float) -> float:
     """Return the seconds until the deadline. Raises TimeoutError if it has passed."""
-    left_s = deadline - time.monotonic()
-    if left_s <= 0:
+    seconds = deadline - time.monotonic()
+    if seconds <= 0:
         raise TimeoutError("timed out")
-    return left_s
+    return seconds
 
 
 class LoopIo:
@@ -206,13 +206,13 @@ class LoopIo:
         reader, writer = await _until(deadline, opening)
         if not writer.is_closing() and (connected := writer.get_extra_info("socket")):
             enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
-        # asyncio allocates 256 KiB for each read, which is so much that glibc may map and unmap it each time.
+        # asyncio allocates 256 KiB per read, enough that glibc may mmap and munmap the buffer each time.
         if hasattr(writer.transport, "max_size"):  # TLS and uvloop reuse a buffer
             writer.transport.max_size = CHUNK_BYTES
         return _Streams(reader, writer)
 
     async def call(self, function: Callable[[], Any], threads: Executor | None = None) -> Any:
-        """Call `function` in one of `threads`, and await its result if that is awaitable.
+        """Call `function` in one of `threads`, and await its result if it is awaitable.
 
         The default is the event loop's executor, which has only four more threads than there are cores.
         """
@@ -222,7 +222,7 @@ class LoopIo:
 
 
 class DaemonThread(Executor):
-    """An executor with one thread. Unlike with ThreadPoolExecutor, a call that hangs lets the program end."""
+    """A single-thread executor. Unlike ThreadPoolExecutor, it lets the program exit while a call hangs."""
 
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
@@ -234,7 +234,7 @@ class DaemonThread(Executor):
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Let the thread end after the calls that were submitted. This never waits."""
+        """Stop the thread once the submitted calls finish. This never waits."""
         self._calls.put(None)
 
     def _work(self) -> None:
@@ -252,14 +252,14 @@ class _Streams:
         self._writer = writer
 
     def send(self, data: bytes) -> None:
-        if not self._writer.is_closing():  # otherwise `receive` says why
+        if not self._writer.is_closing():  # otherwise `receive` reports the error
             self._writer.write(data)
 
     async def receive(self, deadline: float) -> bytes:
         return await _until(deadline, self._reader.read(CHUNK_BYTES))
 
     async def close(self) -> None:
-        with suppress(OSError, RuntimeError):  # its event loop may have ended before
+        with suppress(OSError, RuntimeError):  # the event loop may already be closed
             self._writer.transport.abort()  # with TLS, `close` would wait for a server that hangs
             await self._writer.wait_closed()
 

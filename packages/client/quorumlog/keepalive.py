@@ -1,7 +1,7 @@
 """TCP keepalive, for every connection that is accepted or dialled.
 
-NAT gateways and firewalls forget a quiet connection, some after a minute, and then drop its packets silently.
-The probes prevent that, and end a connection whose other host is gone. The defaults are Go's.
+NAT gateways and firewalls forget idle connections, some after a minute, and then silently drop their packets.
+Probes prevent that, and close connections whose peer is gone. The defaults match Go's.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ INTERVAL_S: Final = 15
 
 
 def enable_keepalive(connected: socket.socket, probes_max: int = 9) -> None:
-    """Probe the connection while it is quiet, and close it after `probes_max` unanswered probes."""
+    """Probe the connection while it is idle, and close it after `probes_max` unanswered probes."""
     options = {
         "TCP_KEEPIDLE": INTERVAL_S,
         "TCP_KEEPALIVE": INTERVAL_S,  # macOS's name for the idle time
         "TCP_KEEPINTVL": INTERVAL_S,
         "TCP_KEEPCNT": probes_max,
     }
-    with contextlib.suppress(OSError):  # it is a UNIX socket, or closed already
+    with contextlib.suppress(OSError):  # a UNIX socket, or already closed
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
             if hasattr(socket, name):

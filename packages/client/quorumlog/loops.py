@@ -1,9 +1,9 @@
 """Runs an event loop in a background thread, for programs without asyncio. The only module aware of gevent.
 
-gevent's monkey-patching turns threads into greenlets of one OS thread, and asyncio records the running loop
-per OS thread. So every greenlet would appear to run inside our loop, and Django, for one, would refuse all
-queries. A real thread is no way out: the service's pooled connections belong to gevent's hub, and fail in any
-other thread. Instead the loop stays a greenlet, and is marked as running only while that greenlet runs.
+gevent's monkey-patching turns threads into greenlets on one OS thread, and asyncio records the running loop
+per OS thread. Every greenlet would thus appear to run inside our loop, and Django would reject all queries. A
+real thread does not help, since the service's pooled connections belong to gevent's hub and fail in other
+threads. Instead, the loop stays a greenlet and is marked as running only while that greenlet runs.
 """
 
 from __future__ import annotations

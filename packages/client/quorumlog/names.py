@@ -1,10 +1,10 @@
-"""Resolves host names for the whole process, so that a slow name server delays as little as possible.
+"""A process-wide host name cache that minimizes the delay caused by a slow name server.
 
-The system's resolver blocks until a name server answers, and cannot be interrupted. So each lookup has its
-own thread, which concurrent callers share, and its answer is cached even if all of them have given up. While
-the name server is slow or down, the last answer is served stale.
+The system resolver blocks until a name server responds, and cannot be interrupted. Each lookup therefore runs
+in its own thread, shared by concurrent callers, and its result is cached even if they all give up. While the
+name server is slow or down, the last result is served stale.
 
-There are no locks, which a fork could leave held. A race between threads costs one more lookup.
+There are no locks, since a fork could leave one held. A race between threads costs an extra lookup.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from .io import Io
 NAMES_MAX: Final = 4_096
 """The size of the cache, which keeps the most recently used names."""
 LOOKUPS_MAX: Final = 256
-"""The most concurrent lookups. Each takes a thread of about 40 KiB, which often outlives its callers."""
+"""The concurrent lookup limit. Each takes a thread of about 40 KiB, which often outlives its callers."""
 FRESH_S: Final = 1.0
 """How long an answer is used without a new lookup."""
 SERVE_STALE_AFTER_S: Final = 0.25
 """How long callers wait for a lookup before they fall back to the last answer."""
 STALE_S_MAX: Final = 300.0
-"""An older answer is not used, since its addresses may belong to other hosts by now."""
+"""The maximum age of a stale answer, after which its addresses may belong to other hosts."""
 
 _NO_ADDRESS: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 """The errors for a name that has no address. Any other means that the name server did not answer."""
@@ -41,7 +41,7 @@ class _Lookup(NamedTuple):
     error: Future[Exception | None]
     began_s: float
     process: int
-    """A forked child does not inherit the thread."""
+    """The pid that started the lookup. A forked child does not inherit the thread."""
 
 
 _in_flight: set[_Lookup] = set()
@@ -66,26 +66,26 @@ class Host:
     async def resolve(self, io: Io, deadline: float, *, use_cache: bool = True) -> tuple[str, ...]:
         """Return at least one address. Without `use_cache`, even a fresh answer is looked up again.
 
-        Raises OSError, whose cause is the resolver's error. After a TimeoutError, the lookup goes on.
+        Raises OSError, whose cause is the resolver's error. After a TimeoutError, the lookup continues.
         """
-        known = self.addresses
-        if known and use_cache and self._age_s() < FRESH_S:
-            return known
+        cached = self.addresses
+        if cached and use_cache and self._age_s() < FRESH_S:
+            return cached
         lookup = self._begin_lookup()
-        if known and self._age_s() < STALE_S_MAX:
+        if cached and self._age_s() < STALE_S_MAX:
             wait_s = lookup.began_s + SERVE_STALE_AFTER_S - time.monotonic()
             try:
                 error = await io.result(lookup.error, min(deadline, io.now() + wait_s))
             except TimeoutError:
-                return known
+                return cached
         else:
             error = await io.result(lookup.error, deadline)
-        if (known := self.addresses) and self._age_s() < STALE_S_MAX:
-            return known
+        if (cached := self.addresses) and self._age_s() < STALE_S_MAX:
+            return cached
         raise OSError(f"cannot resolve {self._name}: {error}") from error
 
     def refresh(self, interval_s: float) -> None:
-        """Look the name up in the background, unless a lookup has begun within the last `interval_s`."""
+        """Refresh the name in the background, unless a lookup started within the last `interval_s`."""
         if self.is_name and (self._lookup is None or time.monotonic() - self._lookup.began_s >= interval_s):
             self._begin_lookup()
 
@@ -93,7 +93,7 @@ class Host:
         return time.monotonic() - self._answered_s
 
     def _begin_lookup(self) -> _Lookup:
-        """Begin a lookup, or return the one in flight."""
+        """Start a lookup, or return the one in flight."""
         lookup = self._lookup
         if lookup is not None and lookup.process == os.getpid() and not lookup.error.done():
             return lookup
@@ -119,8 +119,8 @@ class Host:
                 self.addresses = ()
             outcome.set_result(error)
         else:
-            found = tuple(dict.fromkeys(_address(entry[4]) for entry in entries))
-            self.addresses, self._answered_s = found, time.monotonic()
+            addresses = tuple(dict.fromkeys(_address(entry[4]) for entry in entries))
+            self.addresses, self._answered_s = addresses, time.monotonic()
             outcome.set_result(None)
 
 
@@ -130,5 +130,5 @@ def host_named(name: str) -> Host:
 
 
 def _address(sockaddr: tuple[Any, ...]) -> str:
-    """A link-local IPv6 address needs its scope."""
+    """Format a socket address, including the scope that a link-local IPv6 address needs."""
     return f"{sockaddr[0]}%{sockaddr[3]}" if any(sockaddr[3:]) else str(sockaddr[0])

@@ -1,23 +1,23 @@
 """Sends requests to the coordinator, with failover between its nodes.
 
-Every node accepts every request, and requests are idempotent. So after a missing or indefinite response, the
-client tries the next node. After each unsuccessful round it backs off exponentially, until its timeout. If no
-node accepts connections, it gives up sooner, and later requests fail fast. If TLS is misconfigured, it
-gives up after one round.
+Every node accepts every request, and requests are idempotent, so after a missing or inconclusive response the
+client tries the next node. It backs off exponentially after each unsuccessful round, until its timeout. If no
+node accepts connections, it gives up sooner and later requests fail fast. If TLS is misconfigured, it gives
+up after one round.
 
-A `Router` chooses the node, and notices when it has stalled. A late response proves nothing: the node may be
-waiting for a participant, an election or the ack policy. So while a response is late, the node gets health
-checks, which it passes if it is up to date with a majority. If it passes none in time, the other nodes are
-checked too. The request moves only when one of them has passed a check that began later. If all are slow, or
-none has a majority, it stays where it is.
+A `Router` chooses the node and detects stalls. A late response proves nothing, since the node may be waiting
+for a participant, an election or the ack policy. While a response is late, the node is therefore health
+checked, and passes if it is up to date with a majority. If it does not pass in time, the other nodes are
+checked too. The request moves only when one of them passes a check that started later. If all nodes are slow,
+or none has a majority, the request stays put.
 
 Each IP address of a host name counts as a node.
 
-A client keeps to the node that answered last. Which nodes have failed is shared by all clients in the process
-that have the same URLs, so a new client does not have to find out again.
+A client sticks to the node that last responded. Node failures are shared among all clients in the process
+with the same URLs, so a new client need not rediscover them.
 
 Checks run in daemon threads, so they work with and without an event loop, and never delay a response. There
-are no locks, which a fork could leave held. A race between threads costs one more check or attempt.
+are no locks, which a fork could leave held. A race between threads costs an extra check or attempt.
 """
 
 from __future__ import annotations
@@ -53,24 +53,23 @@ CHECK_INTERVAL_S: Final = 0.5
 SUSPECT_AFTER_S: Final = 0.5
 """How long a node has to pass a check before the others are checked."""
 CHECK_TIMEOUT_S: Final = 5.0
-"""A check waits through an election, and so passes as soon as there is a leader."""
+"""Long enough to outlast an election, so a check passes as soon as there is a leader."""
 RECHECK_AFTER_S: Final = 5.0
 """How often a failed node is checked while clients would prefer it."""
 NODES_MAX: Final = 1_024
 """How many nodes a process remembers. The addresses behind a name may keep changing."""
 
 ANSWER_TIMEOUT_S: Final = 8.0
-"""The timeout of one attempt. A node that waits for a result responds before this that the transaction is
-still in progress."""
+"""The timeout for one attempt. A node waiting for a result reports "in progress" before it expires."""
 LATE_S: Final = 0.5
-"""When a response counts as late, so that its node gets health checks."""
+"""The delay after which a response counts as late and its node is health checked."""
 PROBE_TIMEOUT_S: Final = 1.0
 """How long to wait for each node when looking for the leader."""
 UNREACHABLE_S_MAX: Final = 5.0
 """How long to retry while no node accepts connections. A restart takes less time, and nodes do respond during
 an election."""
 UNKNOWN_PATH_RETRIES_MAX: Final = 5
-"""How often to ask all nodes again if none knows a path. Behind a load balancer, another one may."""
+"""Retry rounds when no node recognizes a path. Behind a load balancer, another node may support it."""
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 DEGRADED_LOG_INTERVAL_S: Final = 60.0
@@ -79,28 +78,28 @@ _API: Final = "/api/dtmsvr/"
 _RETRY_STATUSES: Final = (425, 429)
 """The transaction is still in progress, or there are too many requests."""
 _FAILURE_STATUSES: Final = (0, 502, 503, 504)
-"""The node does not answer, to this client or to a proxy, or it cannot serve requests."""
+"""Statuses meaning that the node is not responding, to this client or a proxy, or cannot serve requests."""
 _UNKNOWN_PATH: Final = "404: Not Found"
-"""The field `error` of the response for a route that a node lacks. An unknown id has the same status."""
+"""The `error` field in the response for an unknown route. An unknown id has the same status."""
 _JSON: Final = {"Content-Type": "application/json"}
 
 
 class Node(NamedTuple):
     url: str
     address: str = ""
-    """One of the IP addresses of the URL's host name; "" if it has no name, or that is not resolved yet."""
+    """One of the IP addresses of the URL's host name, or "" if the host is not a name or is unresolved."""
 
 
 @dataclass(slots=True)
 class _Health:
-    """What the process knows about a node. The times are those of `time.monotonic`."""
+    """A node's health, shared across the process. Times are from `time.monotonic`."""
 
     failed_s: float = -inf
-    """When a request or a check last failed, unless the node has worked since."""
+    """When a request or check last failed. Reset once the node works again."""
     passed_s: float = -inf
-    """When the last check that it has passed began."""
+    """The start time of the last check that passed."""
     unconfirmed_s: float = inf
-    """When the first check after that one began."""
+    """The start time of the first check since then."""
     next_check_s: float = -inf
 
     @property
@@ -125,11 +124,11 @@ class Router:
         self._has_names = any(host.is_name for host in self._hosts.values())
 
     def first(self) -> Node:
-        """Return the first of `nodes`. Every request asks for it, and it seldom needs the whole list."""
+        """Return the first of `nodes`, usually without building the list, since every request calls this."""
         return self.nodes()[0] if self._has_names or self.has_failed(self._preferred) else self._preferred
 
     def nodes(self) -> list[Node]:
-        """Return all nodes: the preferred one first, and failed ones last, in the order of their failures."""
+        """Return all nodes: the preferred one first, and failed ones last, oldest failure first."""
         nodes: list[Node] = []
         for url, host in self._hosts.items():
             host.refresh(STALE_S_MAX / 2)  # so that a failover need not wait for a slow name server
@@ -151,22 +150,22 @@ class Router:
         self._health(node).failed_s = time.monotonic()
 
     def note_success(self, node: Node, took_s: float) -> None:
-        """Clear a failure that came before the request. A long poll may succeed after its node is cut off."""
+        """Clear a failure that predates the request. A long poll may succeed after its node is cut off."""
         health = self._health(node)
         if -inf < health.failed_s <= time.monotonic() - took_s:
             health.failed_s, health.unconfirmed_s = -inf, inf
 
     def should_leave(self, node: Node) -> bool:
-        """Return whether to abandon a late request to `node`. If so, a working node becomes the preferred
-        one. Call this repeatedly: it begins the checks, and does not wait for them."""
-        self._hosts[node.url].refresh(FRESH_S)  # the name may lead to other nodes by now
+        """Return whether to abandon a late request to `node`, and if so, prefer a working node instead. Call
+        this repeatedly: it starts the health checks but does not wait for them."""
+        self._hosts[node.url].refresh(FRESH_S)  # the name may resolve to other nodes by now
         others = [other for other in self.nodes() if other != node]
         if not others:
             return False
-        own = self._check(node)
-        for other in others if own.is_suspect else ():
+        current = self._check(node)
+        for other in others if current.is_suspect else ():
             health = self._check(other)
-            if health.passed_s > max(own.unconfirmed_s, health.failed_s) and not health.is_suspect:
+            if health.passed_s > max(current.unconfirmed_s, health.failed_s) and not health.is_suspect:
                 self.prefer(other)
                 return True
         return False
@@ -175,7 +174,7 @@ class Router:
         return _health_of(self._urls, node)
 
     def _check(self, node: Node) -> _Health:
-        """Begin a check of a node, if one is due. Return what is known so far."""
+        """Start a health check if one is due, and return the node's health so far."""
         health, began_s = self._health(node), time.monotonic()
 
         def check() -> None:
@@ -210,13 +209,13 @@ def message_of(reply: Reply) -> str:
 
 
 def ack_field_of(reply: Reply) -> Mapping[str, str] | None:
-    """Return what a reply says about the ack policy; None if that is met."""
+    """Return a reply's ack policy status, or None if the policy is met."""
     content = content_of(reply) if '"verdict"' in reply.text else None
     return content.get("ack") if isinstance(content, dict) else None
 
 
 def reports_undecided_attempt(reply: Reply) -> bool:
-    """Return whether the prepare of a message has found an earlier attempt with other payloads."""
+    """Return whether a message's prepare found an earlier attempt with different payloads."""
     return reply.status == 425 and message_of(reply).startswith(UNDECIDED_ATTEMPT)
 
 
@@ -248,7 +247,7 @@ def _may_have_had_effect(reply: Reply, path: str) -> bool:
 
 
 def _is_ready(tls: ClientTls | None, headers: Mapping[str, str], node: Node) -> bool:
-    """Perform a health check, blocking. A server without the route, such as DTM, passes if it answers."""
+    """Run a blocking health check. A server without the route, such as DTM, passes if it responds."""
     http, url = HttpClient(BlockingIo(), tls), f"{node.url}/v1/ready"
     reply = run(http.request("GET", url, timeout_s=CHECK_TIMEOUT_S, headers=headers, address=node.address))
     run(http.close())
@@ -296,10 +295,10 @@ class Nodes:
         self.attempt_timeout_s = ANSWER_TIMEOUT_S
         self._http = HttpClient(io, tls)
         self._participants = HttpClient(io)
-        """Participants are not verified by the coordinator's CA, and do not see the client certificate."""
+        """A separate pool, since participants use neither the coordinator's CA nor the client certificate."""
         self.grpc_participants = GrpcClient(io)
         self._tls_failures: dict[str, str] = {}
-        """Why the latest handshake failed, by URL, for nodes whose TLS does not match this client's."""
+        """The latest handshake error by URL, for nodes whose TLS setup does not match this client's."""
         self._is_outage_logged = False
         """Whether an outage has been logged, and no node has responded since."""
         self._degraded_logged_at = -inf
@@ -313,7 +312,7 @@ class Nodes:
 
     @property
     def api(self) -> str:
-        """The URL of DTM's API, for participants that use a client of DTM."""
+        """The URL of DTM's API, for participants that use a DTM client."""
         return self._router.first().url + _API.rstrip("/")
 
     async def get(self, path: str, gid: str) -> Reply:
@@ -322,7 +321,7 @@ class Nodes:
 
     async def post(self, path: str, body: Mapping[str, Any]) -> Reply:
         """Post to DTM's API about the transaction `body["gid"]`. Raises Unavailable or OutcomeUnknown."""
-        # A branch of XA has less time than one whole attempt, and must still survive a lost response.
+        # An XA branch's time limit is shorter than a full attempt, yet it must survive a lost response.
         attempt_s = self._timeout_s / 2 if path == "registerBranch" else inf
         return await self._request(
             "POST", _API + path, body["gid"], current_trace(), attempt_s=attempt_s, body=json.dumps(body)
@@ -354,15 +353,15 @@ class Nodes:
         keys: Keys,
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
-        """Call a participant once, without retries. It gets `headers`, and never the coordinator's token."""
-        params, own_headers = query_and_headers(params, is_signed=bool(keys))
-        own_headers |= signature_headers(keys, "POST", url, params, payload.encode())
+        """Call a participant once, without retries. Sends `headers`, but never the coordinator's token."""
+        params, protocol_headers = query_and_headers(params, is_signed=bool(keys))
+        protocol_headers |= signature_headers(keys, "POST", url, params, payload.encode())
         return await self._participants.request(
             "POST",
             url,
             timeout_s=timeout_s,
             params=params,
-            headers=merged(merged(_JSON, with_trace(headers or {}, current_trace())), own_headers),
+            headers=merged(merged(_JSON, with_trace(headers or {}, current_trace())), protocol_headers),
             body=payload,
         )
 
@@ -394,7 +393,7 @@ class Nodes:
                 self._is_outage_logged &= not reply.status
                 self._track_reachability(is_unreachable=reply.is_unreachable)
                 self._track_tls(node.url, reply)
-                if reply.status == 423:  # until an operator resumes the transactions of a backup
+                if reply.status == 423:  # until an operator resumes the restored transactions
                     raise Unavailable(gid, message_of(reply))
                 self._check_ack(reply, attempts)
                 if attempts.was_sent and reply.status in (401, 403):  # the token may have been revoked
@@ -415,7 +414,7 @@ class Nodes:
             rounds += 1
 
     def _next_node(self, replies: Mapping[Node, Reply]) -> Node | None:
-        """Return the node to try after the replies of this round; None if the round is over."""
+        """Return the next node to try in this round, or None if the round is complete."""
         if not replies:
             return self._router.first()
         node = next((node for node in self._router.nodes() if node not in replies), None)
@@ -445,7 +444,7 @@ class Nodes:
             raise attempts.error(f"no node of the coordinator supports {attempts.path}. {problem}")
 
     def _check_ack(self, reply: Reply, attempts: _Attempts) -> None:
-        """Raise an error if a request has failed because the ack policy is unmet, and log a degraded one."""
+        """Raise if a request failed because the ack policy is unmet, and log if the policy is degraded."""
         field = ack_field_of(reply)
         if field is None:
             return

@@ -11,7 +11,7 @@ from .values import split_stored
 
 PAGE_MAX: Final = 1_000
 STORED: Final = "stored"
-"""The `trans_type` and the state of the row with which an `outbox.Consumer` recognizes a duplicate."""
+"""The `trans_type` and state of the row that an `outbox.Consumer` uses to detect duplicates."""
 _COLUMNS: Final = "gid, branch_id, op, barrier_id, reason, answer, created_unix_s, trans_type"
 
 
@@ -20,12 +20,12 @@ class Outcome(NamedTuple):
 
     Attributes:
         gid: The id of the distributed transaction.
-        branch_id: The id of the step within it, such as "01".
+        branch_id: The id of the branch, such as "01".
         op: The operation, such as "action", "compensate", "try", "confirm", "cancel" or "msg".
-        barrier_id: Which use of the barrier within the call this is, counted from "01".
+        barrier_id: The sequence number of this use of the barrier within the call, starting at "01".
         state: "done"; "refused"; or "undone" if its compensation arrived first, so that it will never run. An
             action that was compensated later stays "done", and the compensation has its own outcome.
-            "stored" if an `outbox.Consumer` has received this message: `outbox.find` says what became of it.
+            "stored" if an `outbox.Consumer` received this message; use `outbox.find` to get its state.
         answer: The JSON value that the call returned, or the reason for its refusal.
         unix_s: When it was recorded, in seconds since the Unix epoch.
     """
@@ -54,7 +54,7 @@ def outcomes(
 
     Args:
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
-        gid: Return only the calls of this transaction. By default, those of all.
+        gid: Return only this transaction's calls. By default, return all calls.
         after: The last outcome of the previous page. By default, start at the beginning.
         limit: The page size, from 1 to 1,000. Defaults to 100.
 
@@ -82,10 +82,10 @@ def outcomes(
         )
         return [_outcome(*row) for row in rows]
 
-    found: list[Outcome] | Awaitable[list[Outcome]] = use(
+    result: list[Outcome] | Awaitable[list[Outcome]] = use(
         connection, lambda database: transact(database, query_rows)
     )
-    return found
+    return result
 
 
 def state(op: str, reason: str) -> str:

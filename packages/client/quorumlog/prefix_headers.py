@@ -11,7 +11,7 @@ from ._protocol.headers import check_headers
 from .http import split_url
 
 Headers: TypeAlias = Mapping[str, Mapping[str, str]]
-"""HTTP headers by the URL prefix that gets them."""
+"""HTTP headers keyed by URL prefix."""
 
 _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
 
@@ -20,7 +20,7 @@ class PrefixHeaders:
     """Chooses the headers for a URL."""
 
     def __init__(self, headers: Headers) -> None:
-        """Validate the headers. Raises ValueError, whose text quotes none of them."""
+        """Validate the headers. Raises ValueError without quoting them."""
         if not _is_mapping_of(headers, Mapping) or not all(
             _is_mapping_of(each, str) for each in headers.values()
         ):
@@ -58,7 +58,7 @@ def _check(prefix: str, fields: Mapping[str, str]) -> None:
 
 
 def _normalized(url: str) -> str:
-    """Return a URL with an explicit port, without its query, and with one slash at the end."""
+    """Return a URL with an explicit port, without its query, and with one trailing slash."""
     parts = split_url(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
     return f"{parts.scheme}://{parts.hostname}:{port}{parts.path.rstrip('/')}/"

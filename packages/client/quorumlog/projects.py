@@ -22,10 +22,10 @@ _LIBRARIES: Final = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "pur
 
 
 def import_object(name: str) -> Any:
-    """Import what MODULE:NAME names, the way WSGI servers do. Raises whatever the service's code raises.
+    """Import the object named by MODULE:NAME, as WSGI servers do. Propagates the service's exceptions.
 
-    Django is set up first if DJANGO_SETTINGS_MODULE is set. If FLASK_APP is, the caller stays in a context of
-    that application for good.
+    Django is set up first if DJANGO_SETTINGS_MODULE is set. If FLASK_APP is set, that application's context
+    is pushed permanently.
     """
     module, _, path = name.partition(":")
     if not module or not path:
@@ -34,13 +34,13 @@ def import_object(name: str) -> Any:
     _set_up_django()
     _enter_flask()
     imported = import_module(module)
-    _set_up_django()  # the module may have set the variable, as those for Celery do
+    _set_up_django()  # the module may have set the variable, as Celery modules do
     _enable_own_loggers()
     return reduce(getattr, path.split("."), imported)
 
 
 def load_source(name: str) -> Source:
-    """Import a database that is named as MODULE:NAME. Raises ValueError, which says what is wrong."""
+    """Import a database given as MODULE:NAME. Raises ValueError with a description of the problem."""
     try:
         source = import_object(name)
         check_source(source)
@@ -50,7 +50,7 @@ def load_source(name: str) -> Source:
 
 
 def describe_mistake(error: BaseException) -> str:
-    """Return an exception in one line, with its place in the service's code, and advice if there is any."""
+    """Describe an exception in one line, with its location in the service's code and any advice."""
     while type(error).__name__ == "NoAppException" and error.__context__:  # Flask's text is a traceback
         error = error.__context__
     kind, text = type(error).__name__, redact(str(error).partition("\n")[0])
@@ -79,7 +79,7 @@ def _enter_flask() -> None:
 
 
 def _enable_own_loggers() -> None:
-    """Enable the library's loggers, which `dictConfig`, and so Django's LOGGING, disables by default."""
+    """Enable the library's loggers, which `dictConfig` (and thus Django's LOGGING) disables by default."""
     for name in [*logging.root.manager.loggerDict]:
         if name.partition(".")[0] == "quorumlog":
             logging.getLogger(name).disabled = False

@@ -1,6 +1,6 @@
-"""The TCC tries that this process has committed lately, by which it notices that a database has lost one.
+"""The TCC tries that this process committed recently, used to detect that a database lost one.
 
-A missing row alone proves nothing: a try may run without a barrier, or in another database than its confirm.
+A missing row alone proves nothing, since a try may use no barrier, or not the same database as its confirm.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ TRIES_MAX: Final = 10_000
 """A few megabytes. A confirm normally follows its try within seconds."""
 
 _sources: Final[OrderedDict[tuple[str, ...], object]] = OrderedDict()
-"""The source of the database, by the key of the try's row."""
+"""Maps each try's row key to its database source."""
 
 
 def add(database: Database, key: tuple[str, ...]) -> None:

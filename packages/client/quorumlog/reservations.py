@@ -2,7 +2,7 @@
 
     app.post("/stock")(flask_reservations(connect, "stock", key="item", column="free"))
 
-All calls go to this one URL, and the query parameter `op` tells them apart. The payload is `{"key": "apples",
+All calls go to this one URL, and the query parameter `op` selects the call. The payload is `{"key": "apples",
 "amount": 3}`. A reserved amount is subtracted from the column, and recorded in the table
 `quorumlog_reservations` until it is confirmed or released. Both change in one transaction:
 
@@ -11,17 +11,17 @@ All calls go to this one URL, and the query parameter `op` tells them apart. The
     reserve            subtracts, or refuses           a reservation that expires
     try                subtracts, or refuses           one that belongs to the transaction
     confirm            is unchanged                    nothing
-    cancel             gets the amount back            nothing
+    cancel             adds the amount back            nothing
     action (saga, XA)  subtracts, or refuses           nothing
-    compensate         gets the amount back            nothing
-    (expiry)           gets the amount back            nothing
+    compensate         adds the amount back            nothing
+    (expiry)           adds the amount back            nothing
 
-`reserve` comes before the distributed transaction begins, and names its reservation in the payload's field
-`reservation`. A later `reserve`, `try` or `action` with the same name atomically releases that reservation
-and takes the amount for itself. If the reservation has expired, the amount is taken again if it is still
-available.
+`reserve` is called before the distributed transaction starts, and names its reservation in the payload's
+`reservation` field. A later `reserve`, `try` or `action` with the same name atomically releases that
+reservation and takes the amount for itself. If the reservation has expired, the amount is taken again if it
+is still available.
 
-    who crashes                              what is left
+    what crashes                             what remains
     ---------------------------------------  -----------------------------------------------------------------
     the service, before a commit             nothing: the coordinator or the customer retries
     the service, after it                    the effect. The barrier recognizes the retry. A retried `reserve`
@@ -32,12 +32,12 @@ available.
 Expired reservations are released when a call needs their amount, or by `return_expired`. Every operation
 first locks the row of the service's table, so several processes may do this concurrently.
 
-A reservation is stored under the key as its request spells it. If the service's table takes several spellings
-for one row, operations find the row's reservations under all of them.
+A reservation is stored under the key as spelled in its request. If the service's table accepts several
+spellings for one row, operations find the row's reservations under all of them.
 
-The database decides which row a key names, and it may accept several *spellings* of one key: "Apples" and
-"apples" under a case-insensitive collation, 7 and "07" for an integer, or a UUID with and without hyphens. So
-the database is also asked whether two keys name the same row.
+The database decides which row a key refers to, and may accept several *spellings* of one key: "Apples" and
+"apples" under a case-insensitive collation, 7 and "07" for an integer, or a UUID with and without hyphens.
+Whether two keys refer to the same row is therefore also left to the database.
 """
 
 from __future__ import annotations
@@ -82,10 +82,10 @@ class _Reservation(NamedTuple):
     """A row of `quorumlog_reservations`."""
 
     place: str
-    """The names of the table, its key and the column, with spaces between them."""
+    """The space-separated names of the table, its key column and the amount column."""
     row_key: str
-    """The key as JSON, which tells 7 from "7". It is spelled as in the request, so the reservations of one
-    row may differ in it."""
+    """The key as JSON, which distinguishes 7 from "7". It is spelled as in the request, so it may vary among
+    the reservations of one row."""
     branch_id: str
     """Empty until a transaction takes the reservation over."""
     gid: str
@@ -108,7 +108,7 @@ class Column:
     """Internal: a column of the service's table from which amounts can be reserved."""
 
     def __init__(self, table: str, *, key: str, column: str, reserved_s: int) -> None:
-        """Validate the names. Raises ValueError for those that would need quotes in SQL."""
+        """Validate the names. Raises ValueError if one would need quoting in SQL."""
         if reserved_s < 1:
             raise ValueError("reserved_s must be at least 1")
         self.name = f"reservations_{table.replace('.', '_')}_{column}"
@@ -146,8 +146,8 @@ class Column:
         elif op in ("confirm", "cancel"):
             row = await Row.lock(database, self._place, request.key)
             tried = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
-            found = await _select(row, request.key, *tried) or await _select_in_any_spelling(row, *tried)
-            if not await _end(row, found, is_returned=op == "cancel"):
+            matching = await _select(row, request.key, *tried) or await _select_in_any_spelling(row, *tried)
+            if not await _delete(row, matching, is_returned=op == "cancel"):
                 raise Refused(
                     f"{LOST_BRANCH}: the reservation is missing in the table quorumlog_reservations"
                 )
@@ -176,11 +176,11 @@ class Column:
             raise Refused(_WRONG_TYPE)
         if request.reservation:
             earlier = await _select_in_any_spelling(row, "branch_id = '' AND gid = ?", request.reservation)
-            await _end(row, earlier, is_returned=True)
+            await _delete(row, earlier, is_returned=True)
         while not await row.take(request.amount):
             due = (_EXPIRED, await _now(database))
             expired = await _select(row, request.key, *due) or await _select_in_any_spelling(row, *due)
-            if not await _end(row, expired, is_returned=True):
+            if not await _delete(row, expired, is_returned=True):
                 raise Refused("not enough left")
 
 
@@ -228,13 +228,13 @@ def _address(place: Place, key: Key) -> tuple[str, str]:
 
 async def _select(row: Row, key: Key, condition: str, *values: str | int) -> list[_Reservation]:
     """Return a batch of a row's reservations that were made with this spelling of its key."""
-    found = await row.database.select(
+    rows = await row.database.select(
         f"SELECT {', '.join(_Reservation._fields)} FROM quorumlog_reservations"  # noqa: S608 - only names
         f" WHERE place = ? AND row_key = ? AND {condition} LIMIT {_ROWS}",
         *_address(row.place, key),
         *values,
     )
-    return [_Reservation(*each) for each in found]
+    return [_Reservation(*each) for each in rows]
 
 
 async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) -> list[_Reservation]:
@@ -242,12 +242,12 @@ async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) 
 
     This scans all reservations of the column, since any of their keys may be such a spelling.
     """
-    found = await row.database.select(
+    rows = await row.database.select(
         f"SELECT DISTINCT row_key FROM quorumlog_reservations WHERE place = ? AND {condition}",  # noqa: S608
         " ".join(row.place),
         *values,
     )
-    keys = await row.spellings_among([json.loads(row_key) for (row_key,) in found])
+    keys = await row.spellings_among([json.loads(row_key) for (row_key,) in rows])
     return [each for key in keys for each in await _select(row, key, condition, *values)]
 
 
@@ -259,8 +259,8 @@ async def _insert(database: Database, reservation: _Reservation) -> None:
     )
 
 
-async def _end(row: Row, reservations: list[_Reservation], *, is_returned: bool) -> int:
-    """Delete exactly these reservations, and return how many existed. Only their amounts are returned."""
+async def _delete(row: Row, reservations: list[_Reservation], *, is_returned: bool) -> int:
+    """Delete these reservations and return how many existed. Only existing ones give their amounts back."""
     conditions = " AND ".join(f"{name} = ?" for name in _Reservation._fields)
     delete = f"DELETE FROM quorumlog_reservations WHERE {conditions}"  # noqa: S608 - only names
     amounts = [each.amount for each in reservations if await row.database.execute(delete, *each)]
@@ -283,8 +283,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
     Raises:
-        quorumlog.tables.UnusableTable: A table is missing and cannot be created, or its definition cannot
-            work. If it exists, no privilege to create is needed. See docs/transactions/databases.md.
+        quorumlog.tables.UnusableTable: A table is missing and cannot be created, or its definition is
+            unusable. An existing table needs no CREATE privilege. See docs/transactions/databases.md.
     """
     return create(connection, BARRIER, RESERVATIONS)
 
@@ -296,8 +296,8 @@ def return_expired(connection: Source) -> int: ...
 def return_expired(connection: Source) -> int | Awaitable[int]:
     """Release all expired reservations, and return their number. Their amounts go back to their columns.
 
-    A call that needs an amount releases expired reservations by itself. Call this periodically if other code
-    reads the columns.
+    A call that needs an amount releases expired reservations automatically. Call this periodically if other
+    code reads the columns.
 
     Args:
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
@@ -312,17 +312,17 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
     async def return_some(place: Place, key: Key, database: Database) -> int:
         await database.limit_lock_waits()
         row = await Row.lock(database, place, key)
-        return await _end(row, await _select(row, key, _EXPIRED, await _now(database)), is_returned=True)
+        return await _delete(row, await _select(row, key, _EXPIRED, await _now(database)), is_returned=True)
 
     async def return_all(database: Database) -> int:
         total = 0
         for place, row_key in await transact(database, find):
             return_batch = partial(return_some, Place.parse(place), json.loads(row_key))
             try:
-                while (some := await transact(database, return_batch)) == _ROWS:
-                    total += some
-                total += some
-            except NotUnique as error:  # it must not hold up the other rows
+                while (released := await transact(database, return_batch)) == _ROWS:
+                    total += released
+                total += released
+            except NotUnique as error:  # it must not block the other rows
                 logger.warning("expired reservations cannot be released: %s", error)
         return total
 
@@ -331,11 +331,11 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
 
 
 class NotUnique(ValueError):
-    """A key names several rows of the service's table."""
+    """A key matches several rows of the service's table."""
 
 
 class Place(NamedTuple):
-    """The names of the service's table, of its key, and of the column with the amounts."""
+    """The names of the service's table, its key column and its amount column."""
 
     table: str
     key: str
@@ -343,32 +343,32 @@ class Place(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Place:
-        """Read the three names, with spaces between them. Raises ValueError if one is not safe in SQL."""
-        found = _PLACE.fullmatch(text)
-        if found is None:
+        """Parse three space-separated names. Raises ValueError if one is not safe in SQL."""
+        match = _PLACE.fullmatch(text)
+        if match is None:
             raise ValueError(f"not the plain names of a table, its key and a column: {text}")
-        return cls(*found.groups())
+        return cls(*match.groups())
 
 
 @dataclass(frozen=True)
 class Row:
     """The row that a key names in the service's table, locked by the current transaction. It may be missing.
 
-    Every operation locks the row before it reads the row's reservations. So they cannot change meanwhile, and
-    the fixed lock order prevents deadlocks. MySQL takes a transaction's snapshot at its first read without a
-    lock, so no such read may come earlier.
+    Every operation locks the row before reading its reservations, so they cannot change meanwhile, and the
+    fixed lock order prevents deadlocks. MySQL takes a transaction's snapshot at its first non-locking read,
+    so no such read may precede the lock.
     """
 
     database: Database
     place: Place
     spelling: Key
-    """The key as the request has it."""
+    """The key as spelled in the request."""
     key: Any
     """The value by which statements find the row."""
     stored_keys: list[Any]
-    """The key as the table has it, or several if it is not unique."""
+    """The key as stored in the table. There are several if it is not unique."""
     is_wrong_type: bool = False
-    """Whether the key matches only because MySQL takes the text "apples" for 0, and "7b" for 7."""
+    """Whether the key matches only because MySQL converts the text "apples" to 0, and "7b" to 7."""
 
     @classmethod
     async def lock(cls, database: Database, place: Place, key: Key) -> Row:
@@ -380,11 +380,11 @@ class Row:
         stored = [each for (each,) in rows]
         if not (database.is_mysql and stored and _mixes_types(key, stored[0])):
             return cls(database, place, key, key, stored)
-        # MySQL has converted text to a number. Continue with the table's own key, which needs no conversion.
-        meant = [each for each in stored if str(each) == str(key)]
-        meant = meant or [each for each in stored if _is_same_number(each, key)]
-        stored = meant or stored
-        return cls(database, place, key, stored[0], stored, is_wrong_type=not meant)
+        # MySQL converted text to a number. Continue with the stored key, which needs no conversion.
+        exact = [each for each in stored if str(each) == str(key)]
+        exact = exact or [each for each in stored if _is_same_number(each, key)]
+        stored = exact or stored
+        return cls(database, place, key, stored[0], stored, is_wrong_type=not exact)
 
     async def take(self, amount: int) -> bool:
         """Subtract the amount if enough is left, and return whether it was. Raises NotUnique."""
@@ -402,7 +402,7 @@ class Row:
         return await self.database.execute(statement, *values, self.key) > 0
 
     async def spellings_among(self, keys: Sequence[Key]) -> list[Key]:
-        """Return those of the keys that name this row."""
+        """Return the keys that refer to this row."""
         others = [key for key in keys if key != self.spelling]
         equal: list[Key] = []
         for start in range(0, len(others), _SPELLINGS_MAX):
@@ -415,15 +415,15 @@ class Row:
             )
             equal += [key for key, *is_equal in zip(batch, *rows, strict=True) if any(is_equal)]
         # In MySQL, 7 equals both "7" and "07", but names only one of them.
-        found = [key for key in equal if await self._is_named_by(key)]
-        return [self.spelling, *found] if self.spelling in keys else found
+        matching = [key for key in equal if await self._is_named_by(key)]
+        return [self.spelling, *matching] if self.spelling in keys else matching
 
     async def _is_named_by(self, key: Key) -> bool:
         return (await Row.lock(self.database, self.place, key)).stored_keys == self.stored_keys
 
 
 def _mixes_types(key: Key, stored: Any) -> bool:
-    """Return whether one of the two is text, and the other a number."""
+    """Return whether one of the two values is text and the other a number."""
     return isinstance(stored, str | bytes if isinstance(key, int) else int | float | Decimal)
 
 

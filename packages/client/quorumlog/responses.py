@@ -38,7 +38,7 @@ from .values import InvalidValue, from_json, is_converted, parameter_types, spli
 from .xa import Branch
 
 Participant: TypeAlias = Callable[..., Any]
-"""A participant's function. It gets a cursor, connection or session in an open transaction, and the payload.
+"""A participant's function. It takes a cursor, connection or session in an open transaction, and the payload.
 It returns the response body as a JSON value, and must neither commit nor roll back."""
 
 OnCommit: TypeAlias = Callable[[], object] | None
@@ -63,7 +63,7 @@ class Response(NamedTuple):
 class _Unauthorized(Response):
     """The response to a call that was not verified.
 
-    Awaiting it is optional: only opening the database would show whether the caller expects a coroutine.
+    It can be awaited or used directly, since only opening the database shows which the caller expects.
     """
 
     def __await__(self) -> Generator[None, None, Response]:
@@ -109,7 +109,7 @@ def answer_call(
     headers: Mapping[str, str] | None = None,
     signing_secret: Secrets = None,
 ) -> Response | Awaitable[Response]:
-    """Handle one call to a participant, in a framework for which there is no decorator.
+    """Handle one call to a participant, in a framework that has no decorator.
 
     `work` runs in a database transaction behind a `Barrier`, so it takes effect at most once however often
     the call is retried. In an XA transaction, the database transaction is prepared instead of committed, and
@@ -122,21 +122,20 @@ def answer_call(
             back.
         query: The query parameters of the request.
         body: The body of the request.
-        on_commit: Called once this call has committed `work`, even if a standby may lack the commit: not for
-            a duplicate, a refusal or a null compensation, and never in an XA transaction. By default there is
-            none.
+        on_commit: An optional callback, called once this call commits `work`, even if the commit may have
+            missed a standby. It is not called for a duplicate, a refusal or a null compensation, or in an XA
+            transaction.
         method: The HTTP method of the request, for its signature. Defaults to POST.
-        path: Its percent-decoded path, for its signature. Required if there is a secret.
-        headers: Its headers. Required if there is a secret.
-        signing_secret: One or more secrets with which the call must be signed. Defaults to the environment
-            variable QUORUMLOG_SIGNING_SECRET, if it is set.
+        path: The percent-decoded path, for the signature. Required if there is a secret.
+        headers: The request headers. Required if there is a secret.
+        signing_secret: One or more secrets for verifying the call. Defaults to the environment variable
+            QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Returns:
         The response to send: 200 with the result of `work`; 409 if the call is refused or its payload is
-        invalid; 400 instead for the invalid payload of a message, if the query is invalid, or if the database
-        does not support XA; 401 if the signature is missing or wrong; 503 if an XA call has reached a
-        read-only server, if a synchronous standby may lack the commit, or if the database has failed during
-        the delivery of a message.
+        invalid; 400 if a message's payload is invalid, the query is invalid, or the database does not support
+        XA; 401 if the signature is missing or wrong; 503 if an XA call reached a read-only server, the commit
+        may have missed a synchronous standby, or the database failed while delivering a message.
 
     Raises:
         Exception: Anything else that `work` or the database raises. Respond with 500, as frameworks do by
@@ -193,8 +192,8 @@ def answer_check_back(
     Returns:
         The response to send. For a message: 200 if its local transaction committed, and otherwise 409, after
         which it can no longer commit. For another call: 200 with its result if it succeeded, 409 if it was
-        refused or has been compensated, and 404 if it never arrived. 400 if the query is invalid, 401 if the
-        signature is missing or wrong, and 503 if a synchronous standby may lack the record.
+        refused or compensated, and 404 if it never arrived. 400 if the query is invalid, 401 if the
+        signature is missing or wrong, and 503 if the record may have missed a synchronous standby.
     """
     if needs_verification(query, signing_secret):
         try:
@@ -238,10 +237,10 @@ def answer_reservation(
             await column.work(database, query, _parse(body))
 
         try:
-            is_early = parameter(query, "op") == "reserve"
+            is_reserve = parameter(query, "op") == "reserve"
         except ValueError as error:
             return _respond(400, {"message": str(error)})
-        if not is_early:
+        if not is_reserve:
             return await _answer(
                 database, query, lambda handle: work() if database.is_asynchronous else run(work())
             )
@@ -336,7 +335,7 @@ async def _answer(
     except (Unsupported, UnstorableText) as error:
         return _respond(400, {"message": str(error)})
     except Refused as refusal:
-        is_retried = isinstance(refusal, InvalidPayload) and _is_message(query)  # a deploy may make it fit
+        is_retried = isinstance(refusal, InvalidPayload) and _is_message(query)  # a deploy may make it valid
         return _respond(400 if is_retried else 409, {"message": str(refusal)})
     if on_commit is not None and isinstance(call, Barrier) and call.has_worked:
         on_commit()
@@ -363,7 +362,7 @@ def _parse(payload: bytes, annotation: Any = Any) -> Any:
 
 
 def _takes_empty_for_none(annotation: Any) -> bool:
-    """Return whether `{}` stands for None, which `to_payload` sends so. For a dict, it stands for itself."""
+    """Return whether `{}` means None, as `to_payload` encodes it. For a dict, it means an empty dict."""
     if get_origin(annotation) is Annotated:
         return _takes_empty_for_none(get_args(annotation)[0])
     members = get_args(annotation)
@@ -374,5 +373,5 @@ def _takes_empty_for_none(annotation: Any) -> bool:
 
 
 def _respond(status: int, content: Json) -> Response:
-    """Build a response with `content` as JSON, in which no reader finds a verdict."""
+    """Build a response with `content` as JSON, escaped so that it is not mistaken for a verdict."""
     return Response(status, escape(json.dumps(content)))

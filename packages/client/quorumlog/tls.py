@@ -1,4 +1,4 @@
-"""TLS for connections to the coordinator: the client's certificate files, and why a handshake failed."""
+"""TLS for connections to the coordinator: the client's certificate files, and handshake diagnostics."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing import Final, NamedTuple, TypeAlias
 File: TypeAlias = str | os.PathLike[str] | None
 
 _REJECTION: Final = re.compile(r"ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|DECRYPT_ERROR|HANDSHAKE_FAILURE)")
-"""The alerts with which a server ends a handshake. It has read no request then."""
+"""The alerts with which a server aborts a handshake, before it has read any request."""
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
 class TlsFiles(NamedTuple):
-    """Paths of PEM files. None takes a path from QUORUMLOG_CACERT, QUORUMLOG_CERT or QUORUMLOG_KEY."""
+    """Paths of PEM files. None defaults to QUORUMLOG_CACERT, QUORUMLOG_CERT or QUORUMLOG_KEY."""
 
     cacert: File = None
     cert: File = None
@@ -28,7 +28,7 @@ class ClientTls:
     """Provides the context for each new connection. It reloads changed files, so certificates can rotate."""
 
     def __init__(self, files: TlsFiles) -> None:
-        """Load the files. Raises ValueError, which names one that is missing or invalid."""
+        """Load the files. Raises ValueError naming any file that is missing or invalid."""
         self._paths = tuple(
             os.environ.get(f"QUORUMLOG_{name.upper()}", "").strip() if path is None else os.fspath(path)
             for name, path in files._asdict().items()
@@ -49,7 +49,7 @@ class ClientTls:
 
 
 def _stamp(path: str) -> tuple[int, int, int]:
-    """Return a value that changes with a file. Raises ValueError if that cannot be read."""
+    """Return a value that changes when the file does. Raises ValueError if it cannot be read."""
     if "-----BEGIN" in path:  # the message below would show a private key
         raise ValueError("cacert, cert and key must be paths of files, not their content")
     try:
@@ -64,7 +64,7 @@ def _stamp(path: str) -> tuple[int, int, int]:
 def _context(
     cacert: str, cert: str, key: str, system: ssl.DefaultVerifyPaths | None, stamps: object
 ) -> ssl.SSLContext:
-    """Load the files. That takes milliseconds, and each branch of XA makes a client: hence the cache."""
+    """Load the files. Cached because loading takes milliseconds, and each XA branch creates a client."""
     if bool(cert) != bool(key):
         raise ValueError(f"{cert or key}: a certificate and its key must be given together")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -78,7 +78,7 @@ def _context(
         raise ValueError(f"{cacert} has no certificates in PEM") from None
     try:
         if cert:
-            context.load_cert_chain(cert, key, password="")  # or OpenSSL would ask on the terminal
+            context.load_cert_chain(cert, key, password="")  # or OpenSSL would prompt on the terminal
     except OSError:
         text = f"{cert} and {key} are not a certificate and its key in PEM, without a password"
         raise ValueError(text) from None
@@ -86,7 +86,7 @@ def _context(
 
 
 def handshake_failure(error: BaseException) -> str | None:
-    """Explain an error that shows that TLS is misconfigured, and that the server has read no request.
+    """Explain an error that proves that TLS is misconfigured and the server read no request.
 
     Return None for any other error.
     """

@@ -1,10 +1,10 @@
 """The current trace context, and spans. The only module aware of OpenTelemetry.
 
-Whoever begins a transaction, a workflow or an outbox message sends `current_trace`, and it is stored with
-that. Whoever does the work later calls `resume_trace`, in any process and after any crash.
+Code that starts a transaction, workflow or outbox message sends `current_trace`, which is stored with it.
+Code that later does the work calls `resume_trace`, in any process and after any crash.
 
-OpenTelemetry is used only once the service has imported it: until then, there can be no span and no SDK.
-Without it, a resumed context is still passed on.
+OpenTelemetry is used only once the service has imported it, since no span or SDK can exist before then.
+Without it, a resumed context is still propagated.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _RESUMED: Final[ContextVar[TraceContext | None]] = ContextVar("trace", default=N
 
 
 def current_trace() -> TraceContext | None:
-    """Return the context of the current span, or else the one that was resumed; None if there is neither."""
+    """Return the current span's context, or else the resumed context, or None if there is neither."""
     return (_API in sys.modules and _open_telemetry().current()) or _RESUMED.get()
 
 
 def resume_trace(trace: TraceContext | None) -> None:
     """Make a stored context the current one, for the rest of this task.
 
-    That also hides a span that the task has inherited, such as one around the start of its worker.
+    This also hides any inherited span, such as one around the worker's startup.
     """
     _RESUMED.set(trace)
     if _API in sys.modules:
@@ -45,7 +45,7 @@ def has_tracer() -> bool:
 
 @contextmanager
 def span(name: str, attributes: Mapping[str, str | int]) -> Iterator[None]:
-    """Run the block in a span. An error is recorded without its message, which may have values."""
+    """Run the block in a span. An error is recorded without its message, which may contain data."""
     api = _open_telemetry().api
     with api.get_tracer("quorumlog").start_as_current_span(
         name, attributes=attributes, record_exception=False, set_status_on_exception=False
@@ -55,7 +55,7 @@ def span(name: str, attributes: Mapping[str, str | int]) -> Iterator[None]:
         except Exception as error:
             kind = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
             frames = traceback.walk_tb(error.__traceback__)
-            stack = "".join(  # without the source, whose literals are values too
+            stack = "".join(  # omit source lines, whose literals may be data too
                 f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
                 for frame, line in frames
             )
@@ -66,7 +66,7 @@ def span(name: str, attributes: Mapping[str, str | int]) -> Iterator[None]:
 
 
 class _OpenTelemetry:
-    """Always uses the W3C format, whichever propagators the service has configured, and never baggage."""
+    """An OpenTelemetry wrapper that always uses the W3C format without baggage, whatever is configured."""
 
     def __init__(self) -> None:
         from opentelemetry import context, trace

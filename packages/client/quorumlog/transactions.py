@@ -1,6 +1,6 @@
 """The kinds of transaction that an initiator can describe, and their wire format (DTM's TransBase).
 
-Each object is one transaction, and has its id from the start. So sending it again is idempotent.
+Each object is one transaction and gets its id on creation, so resending it is idempotent.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def payload_for(url: str, value: Any) -> Payload:
 
     A `Struct` is a JSON object too, so it is serialized only for a gRPC method.
     """
-    # `SerializeToString` is no proof: betterproto's dataclasses have it too, and they are sent as JSON.
+    # Checking for `SerializeToString` is not enough: betterproto's dataclasses have it but are sent as JSON.
     protobuf = sys.modules.get("google.protobuf.message")
     if protobuf is not None and isinstance(value, protobuf.Message):
         if isinstance(value, Mapping) and not method_of(url):
@@ -73,7 +73,7 @@ class Transaction:
     _payloads: list[Payload] = field(default_factory=list, init=False)
 
     def __post_init__(self) -> None:
-        self._fingerprint_hash()  # raises for an invalid one
+        self._fingerprint_hash()  # validates the fingerprint
 
     def _fingerprint_hash(self) -> str:
         return fingerprints.hash_fingerprint(self.gid, self.fingerprint)
@@ -113,11 +113,11 @@ class Saga(Transaction):
         retry_interval_s: The backoff before the coordinator first retries a failed call, in seconds. The
             default, 0, means 10, or `timeout_to_fail_s` if that is less.
         branch_headers: HTTP headers, such as credentials, for every call to a participant. None by default.
-        fingerprint: Text that identifies the work. If an earlier use of `gid` had one too, an equal one makes
-            this a retry, whatever the payloads, and another one is rejected. None by default.
-        retry_limit: How often a failed action is retried before the saga is rolled back. The default, 0,
+        fingerprint: Optional text that identifies the work. If an earlier use of `gid` also had one, an equal
+            fingerprint makes this a retry regardless of the payloads, and a different one is rejected.
+        retry_limit: How many times a failed action is retried before the saga is rolled back. The default, 0,
             means no limit.
-        concurrent: Run the steps concurrently, except as their `after` says. Off by default.
+        concurrent: Run the steps concurrently, subject to their `after` constraints. Off by default.
         passes_results: Let payloads refer to earlier responses: `{"$result": "01/order/id"}` stands for
             `order.id` in the response of the first step. Off by default.
     """
@@ -150,7 +150,7 @@ class Saga(Transaction):
             after: In a concurrent saga, the indexes (from 0) of earlier steps that must succeed first. None
                 by default.
             check_back: A URL that reports the outcome of a call, for a service that is not idempotent. The
-                coordinator asks there before it retries a call whose outcome is unknown. None by default.
+                coordinator queries it before it retries a call whose outcome is unknown. None by default.
 
         Raises:
             ValueError: The payload is not JSON, `after` is invalid, or `then` has been called already.
@@ -170,7 +170,7 @@ class Saga(Transaction):
         return self
 
     def check(self, action: str, *, payload: Any = None) -> Self:
-        """Add a step that validates: it changes nothing and has no compensation, but may refuse.
+        """Add a validation step, which changes nothing and has no compensation but may refuse.
 
         Args:
             action: The URL to call. Status 409 rolls the saga back.
@@ -259,10 +259,10 @@ class Message(Transaction):
     Its calls are made if, and only if, a transaction in the sender's own database commits.
 
     Args:
-        check_back: The sender's URL at which the coordinator asks whether that transaction committed, if the
-            sender does not report it. `flask_check_back` and its siblings create the handler.
+        check_back: The sender's URL that the coordinator queries to learn whether that transaction committed,
+            if the sender does not report it. `flask_check_back` and its siblings create the handler.
         gid, tags, retry_interval_s, branch_headers, fingerprint: As for `Saga`.
-        timeout_to_fail_s: Seconds after which the coordinator asks at `check_back`. The default, 0, means 35.
+        timeout_to_fail_s: Seconds after which the coordinator queries `check_back`. The default, 0, means 35.
         request_timeout_s: The timeout of each call to a participant, in seconds. The default, 0, means 3.
     """
 
@@ -276,7 +276,7 @@ class Message(Transaction):
         Args:
             action: The URL to call, or `topic://NAME` for all subscribers of a topic.
             payload: The body of the call. Any JSON value, model or dataclass. The default, None, is sent as
-                `{}`. For a gRPC method, or a topic to which those subscribe: a protobuf message.
+                `{}`. For a gRPC method, or a topic with gRPC subscribers: a protobuf message.
 
         Raises:
             ValueError: The payload is not JSON.

@@ -59,9 +59,9 @@ class _Vote(NamedTuple):
     result: str
     """SUCCESS, FAILURE, or anything else if the outcome is unknown."""
     text: str
-    """The reason, unless it is a success."""
+    """The reason, if the vote is not a success."""
     read: Callable[[Any], Any]
-    """Returns the response as a value of a type. Raises InvalidValue."""
+    """Converts the response to a given type. Raises InvalidValue."""
 
 
 def _content_for(url: str, payload: Any) -> Payload:
@@ -102,11 +102,11 @@ class FirstPhase:
         self._numbers = count(1)
         self._restored_unix_s = 0
         self._has_lasting_try = False
-        """Whether a try has succeeded that has no cancel."""
+        """Whether a try without a cancel has succeeded."""
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
         self.ack = Ack()
-        """How safely the decision to commit is stored, once the block has ended."""
+        """The durability of the commit decision, available after the block exits."""
 
     def _new_branch(self, url: str) -> dict[str, str]:
         """Add a branch whose participant is at `url`, and return its query parameters."""
@@ -121,10 +121,10 @@ class FirstPhase:
         return error
 
     def _note_abort(self, error: BaseException) -> None:
-        """Complete the error that has ended the block, now that the coordinator has stored the abort.
+        """Update the error that ended the block, now that the coordinator has stored the abort.
 
-        A first phase commits nothing, and no second one can follow now. That leaves an earlier use of the id,
-        which the coordinator learns of only from the cancels. A refusal rules it out at once.
+        A first phase commits nothing, and no second phase can follow now. That leaves only an earlier use of
+        the id, which the coordinator discovers only through the cancels. A refusal rules it out.
         """
         if not isinstance(error, RollingBack | Unavailable) or error.gid != self._transaction.gid:
             return
@@ -144,8 +144,8 @@ class FirstPhase:
         if self._restored_unix_s:
             params = {**params, RESTORED_PARAMETER: str(self._restored_unix_s)}
         timeout_s = self._transaction.request_timeout_s or TRY_TIMEOUT_S
-        ask = self._ask_over_grpc if grpc_calls.method_of(url) else self._ask_over_http
-        vote = await ask(url, params, content, timeout_s)
+        request = self._vote_over_grpc if grpc_calls.method_of(url) else self._vote_over_http
+        vote = await request(url, params, content, timeout_s)
         if vote.result != "SUCCESS":
             secrets = secrets_of(self._headers, (url, params.get("phase2_url", "")))
             refusal = PendingBranch(url, redact(vote.text, secrets), is_refused=vote.result == "FAILURE")
@@ -159,7 +159,7 @@ class FirstPhase:
         del self.pending[branch_id]
         return answer
 
-    async def _ask_over_http(
+    async def _vote_over_http(
         self, url: str, params: Mapping[str, str], content: Payload, timeout_s: float
     ) -> _Vote:
         assert isinstance(content, str)
@@ -168,7 +168,7 @@ class FirstPhase:
         text = "" if result == "SUCCESS" else message_of(reply) or f"HTTP {reply.status}"
         return _Vote(result, UNCLEAR_ADVICE if result == UNCLEAR else text, partial(_read_json, reply))
 
-    async def _ask_over_grpc(
+    async def _vote_over_grpc(
         self, url: str, params: Mapping[str, str], content: Payload, timeout_s: float
     ) -> _Vote:
         params = {**params, "dtm": urlsplit(self._nodes.api).netloc}  # where DTM's clients register branches
@@ -206,8 +206,8 @@ class Tries(FirstPhase):
 
         Args:
             try_url: Reserves the resource. It is called once, without retries.
-            confirm_url: Makes the reservation final. Defaults to `try_url`; the query parameter `op` tells
-                the calls apart.
+            confirm_url: Makes the reservation final. Defaults to `try_url`; the `op` query parameter
+                distinguishes the calls.
             cancel_url: Releases the reservation. Defaults to `try_url`.
             payload: The body of all three calls. Any JSON value, model or dataclass. The default, None, is
                 sent as `{}`. For gRPC methods: a protobuf message or its bytes.
@@ -269,7 +269,7 @@ class SyncTries:
 
     @property
     def ack(self) -> Ack:
-        """How safely the decision to commit is stored, once the block has ended."""
+        """The durability of the commit decision, available after the block exits."""
         return self._tries.ack
 
     def call(
@@ -283,7 +283,7 @@ class SyncTries:
     ) -> Any:
         """Register a branch, call its participant's try, and return the response: parsed JSON, or else text.
 
-        The arguments and the exceptions are those of `Tries.call`.
+        See `Tries.call` for the arguments and exceptions.
         """
         return run_outside_loop(self._tries.call(try_url, confirm_url, cancel_url, payload, returns=returns))
 
@@ -296,12 +296,12 @@ class SyncBranches:
 
     @property
     def ack(self) -> Ack:
-        """How safely the decision to commit is stored, once the block has ended."""
+        """The durability of the commit decision, available after the block exits."""
         return self._branches.ack
 
     def call(self, url: str, payload: Any = None, *, decision_url: str = "", returns: Any = Any) -> Any:
         """Ask a participant to prepare its branch, and return the response: parsed JSON, or else text.
 
-        The arguments and the exceptions are those of `Branches.call`.
+        See `Branches.call` for the arguments and exceptions.
         """
         return run_outside_loop(self._branches.call(url, payload, decision_url=decision_url, returns=returns))

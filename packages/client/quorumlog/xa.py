@@ -17,20 +17,20 @@
               neither                       writes a row that blocks a late action   done
     any       a read-only server            nothing                                  an error: retry
 
-The barrier's row is part of the prepared transaction. So it proves a commit even if the response was lost. A
+The barrier's row is part of the prepared transaction, so it proves a commit even if the response was lost. A
 rollback that arrives while the work is still running waits for this row, and its retry finds the prepared
 branch.
 
-Every decision ends with an ordinary write to the barrier's table, whose commit proves that the primary and
-its synchronous standby have the decision. The decision's own statement does not: PostgreSQL's succeeds when
-`statement_timeout` ends its wait for the standby, and MySQL's on a server that has just been demoted.
+Every decision ends with an ordinary write to the barrier table, whose commit proves that the primary and its
+synchronous standby have the decision. The decision statement alone does not: on PostgreSQL it succeeds when
+`statement_timeout` cuts short its wait for the standby, and on MySQL it succeeds on a just-demoted server.
 
-A loss is reported only after such a write, too. Reads may come from a standby that lags, and an operator who
-is told of a loss applies the work by hand. The row cannot be inserted while the branch is prepared or
-committed, and once it is there, the branch can never be prepared.
+A loss is likewise reported only after such a write, because reads may come from a lagging standby, and an
+operator who sees a loss applies the work by hand. The row cannot be inserted while the branch is prepared or
+committed, and once it exists, the branch can never be prepared.
 
-Each branch is registered before it begins. So the coordinator knows of everything that a database may have
-prepared, and resolves it.
+Each branch is registered before it starts, so the coordinator knows about and resolves everything that a
+database may have prepared.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from .tls import File, TlsFiles
 from .values import to_json
 
 REGISTRATION_TIMEOUT_S: Final = 7.0
-"""Less than the eight seconds for which the initiator waits for this service by default."""
+"""Less than the eight seconds that the initiator waits for this service by default."""
 
 
 class Branch:
@@ -65,7 +65,7 @@ class Branch:
         self._barrier = Barrier.from_query(query)
         self._ids = {name: parameter(query, name) for name in ("gid", "trans_type", "branch_id")}
         self._name = f"{self._ids['gid']}-{self._ids['branch_id']}"
-        """The name of the prepared transaction in the database, the same as with DTM's clients."""
+        """The name of the prepared transaction in the database, as DTM's clients form it."""
         self._op = parameter(query, "op")
         self._decision_url = parameter(query, "phase2_url")
         self._avoids_reads = False
@@ -79,7 +79,7 @@ class Branch:
         self._action = Barrier(self._ids["gid"], "xa", self._ids["branch_id"], "action")
 
     async def call_on(self, database: Database, work: Work) -> Json:
-        """Run and prepare `work` and return its result, or apply the decision, as the request's `op` says."""
+        """Run and prepare `work` and return its result, or apply the decision, depending on `op`."""
         if self._op != "action":
             await self._decide(database)
             return None
@@ -144,8 +144,8 @@ class Branch:
             raise
 
     async def _decide(self, database: Database) -> None:
-        """Commit or roll back the branch. Raises Refused after the opposite decision or if there is
-        nothing to commit, ReadOnly and NotReplicated."""
+        """Commit or roll back the branch. Raises Refused after the opposite decision or if there is nothing
+        to commit. Also raises ReadOnly or NotReplicated."""
         await database.begin()
         try:
             async with followed_by(database.rollback):
@@ -153,17 +153,17 @@ class Branch:
                 await work.check_writable()
                 self._avoids_reads = await work.tracks_reads()
                 row = None
-                # At SERIALIZABLE, MySQL would wait for the lock that the prepared branch has on this row.
-                if not (found := await work.find()):
+                # At SERIALIZABLE, MySQL would wait for the prepared branch's lock on this row.
+                if not (xid := await work.find()):
                     await database.limit_table_waits()
                     row = await self._barrier.find(database, "action")
         finally:
             database.close()
-        if found:
-            await work.end(self._op, found)
+        if xid:
+            await work.end(self._op, xid)
         if self._op == "rollback":
             await self._barrier.call_on(database, self._already_committed)
-        elif found or (row is not None and row.reason == "action"):
+        elif xid or (row is not None and row.reason == "action"):
             await transact(database, self._record_commit)
         elif (reason := await transact(database, self._find_or_record_loss)) == "rollback":
             raise conflict("commit", "rollback")
@@ -171,20 +171,20 @@ class Branch:
             raise Refused(f"{LOST_BRANCH}: this database has neither prepared nor committed {self._name}")
 
     async def _record_commit(self, database: Database) -> None:
-        """Write the row of a committed branch again."""
+        """Rewrite the row of a committed branch."""
         if self._avoids_reads:
             await database.limit_lock_waits()
             await self._action.end_without_reading(database)
             return
         await self._action.rewrite(database)
-        # DTM's clients prepare no such row. And on a new primary that has the branch still prepared, it is
-        # invisible: the insert then fails, and the retry commits the branch there.
+        # DTM's clients do not write this row. It is also invisible on a new primary where the branch is still
+        # prepared, in which case the insert fails and the retry commits the branch there.
         if not database.has_changed_rows:
             await self._action.begin(database)
             await self._action.end(database)
 
     async def _find_or_record_loss(self, database: Database) -> str:
-        """Return the reason in the row of the action. If there is none, insert one that says it is lost."""
+        """Return the reason in the action's row. If there is no row, insert one that marks it as lost."""
         await self._action.rewrite(database)  # first, so that a pooler sends the read to the primary
         row = await self._action.find(database, "action") or await self._action.record_loss(database)
         return row.reason
@@ -200,7 +200,7 @@ async def _savepoint(database: Database) -> AsyncIterator[None]:
     try:
         yield
     except BaseException:
-        with cleaning_up():  # a deadlock or a lost connection has removed the savepoint
+        with cleaning_up():  # a deadlock or lost connection removes the savepoint
             await database.roll_back_to_savepoint()
         raise
     await database.release_savepoint()
@@ -257,17 +257,17 @@ def xa_branch(
         with xa_branch(connect, request.args) as cursor:
             cursor.execute("UPDATE stock SET free = free - 1")
 
-    The block gets a cursor, connection or session. When it ends, the database prepares the transaction; if it
-    raises, the work is rolled back. So respond with 200 after the block, not inside it. On an event loop,
-    write `async with`. The database must be PostgreSQL, MySQL or MariaDB, with the table of `create_table`.
+    The block receives a cursor, connection or session. When it exits, the database prepares the transaction;
+    if it raises, the work is rolled back. Respond with 200 after the block, not inside it. On an event loop,
+    use `async with`. The database must be PostgreSQL, MySQL or MariaDB. Call `create_table` on it first.
 
-    This handles only the first phase. The initiator's `decision_url` must lead to a participant on the same
+    This handles only the first phase. The initiator's `decision_url` must point to a participant on the same
     database, such as one made with `flask_participant`, which commits or rolls back.
 
     Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`.
+        connect: The service's database: a function that opens a connection, such as
+            `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg pool;
+            or `django.db.connection`.
         query: The query parameters of the request. With signed calls, the result of `verify_call`.
         urls: The base URLs of the coordinator's nodes, separated by commas, for registering the branch.
             Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to the nodes of `quorumlog
@@ -277,9 +277,9 @@ def xa_branch(
     Raises:
         ValueError: The query is invalid, or the database could not prepare or finish the transaction.
         NotVerified: QUORUMLOG_SIGNING_SECRET is set, and `query` is not the result of `verify_call`.
-        Refused: On entering the block, if the transaction has been decided already.
+        Refused: On entering the block, if the transaction is already decided.
         TransactionError: On entering the block, if the branch could not be registered.
-        Exception: Anything else that the database raises, also if its standby may lack the prepared branch.
-            Respond with 500: the coordinator resolves whatever was prepared.
+        Exception: Anything else that the database raises, including when the prepared branch may have missed
+            its standby. Respond with 500, and the coordinator resolves whatever was prepared.
     """
     return XaBranch(connect, query, urls, TlsFiles(cacert, cert, key))

@@ -1,20 +1,20 @@
-"""The rule by which the coordinator and the library read a participant's response.
+"""Classification of participant responses, shared by the coordinator and the library.
 
-The status normally decides, and 2xx means success. But DTM's clients may respond with 200 in every case, and
-put the result in the body, where DTM looks for the words FAILURE and ONGOING anywhere. No reader can tell a
-refusal that a framework has wrapped from a customer's data. So the first of these that fits a 2xx body holds:
+Normally the status code decides, and 2xx means success. However, DTM's clients may always respond with 200
+and put the result in the body, which DTM searches for the words FAILURE and ONGOING. A refusal wrapped by a
+framework is indistinguishable from customer data, so a 2xx body is classified by the first matching rule:
 
     the body                                               means
     -----------------------------------------------------  ------------------------------------------------
-    begins with the word FAILURE or ONGOING                that: refused, or in progress
+    starts with the word FAILURE or ONGOING                refused or in progress, respectively
     has a top-level dtm_result, dtmResult or DtmResult     its first word; unclear unless that is SUCCESS,
     that is not null                                       FAILURE or ONGOING
-    is {"result": "FAILURE"} or {"result": "ONGOING"}      that
-    has one of these two words anywhere else, or one of    unclear
-    those fields deeper inside that is not a success
-    any other                                              success
+    is {"result": "FAILURE"} or {"result": "ONGOING"}      refused or in progress, respectively
+    has FAILURE or ONGOING anywhere else, or a nested      unclear
+    result field that is not a success
+    anything else                                          success
 
-Only the literal spelling counts, as in DTM. So `escape` makes any JSON a success, also for DTM's coordinator.
+As in DTM, only the literal spelling counts, so `escape` makes any JSON read as a success, even to DTM.
 """
 
 from __future__ import annotations
@@ -24,32 +24,31 @@ import re
 from typing import Final
 
 BARRIER_HEADERS: Final = {"quorumlog-barrier": "1"}
-"""With these, a participant says that it has a barrier, which a workflow may ask after a restore."""
+"""Headers announcing that a participant has a barrier, which a workflow may query after a restore."""
 COMPENSATED: Final = "too late, after compensate"
 NO_RECORD: Final = "the barrier has no record of this action"
-"""The messages with which a barrier refuses an action that was undone, or whose row is missing."""
+"""The barrier's refusal messages for an action that was compensated or whose row is missing."""
 NEVER_CAME: Final = "never came"
-"""The message with which a check-back, with status 404, says that a call never arrived and may be retried."""
+"""The message of a check-back's 404 response: the call never arrived and may be retried."""
 CONFLICT: Final = "conflicting decision"
-"""How the message of a 409 begins if the branch was already confirmed or committed and is now to be cancelled
-or rolled back, or the reverse. Retries cannot change that, so the transaction needs attention at once."""
+"""Prefix of the 409 message for cancelling or rolling back a branch that is already confirmed or committed,
+or vice versa. Retrying cannot help, so the transaction needs attention immediately."""
 LOST_BRANCH: Final = "lost branch"
-"""How the message of a 409 begins if the branch is to be confirmed or committed, but the participant's
-database lacks its try or its prepared transaction. That also needs attention at once."""
+"""Prefix of the 409 message for confirming or committing a branch whose try or prepared transaction is
+missing from the participant's database. The transaction needs attention immediately."""
 DATABASE_FAILURE: Final = "the participant's database has failed"
-"""How the message of a 503 begins if that is not the fault of the message that was delivered. A relay does
-not count such an attempt."""
+"""Prefix of a 503 message when the delivered message is not at fault. A relay does not count the attempt."""
 DATABASE_OUTAGE: Final = f"{DATABASE_FAILURE} before the work"
-"""How that message begins if the work has not begun. A consumer then lets no other message overtake it."""
+"""The prefix used if the work never started. A consumer then lets no other message overtake this one."""
 
 UNCLEAR: Final = "UNCLEAR"
-"""The result of a 2xx response that may be a success or a refusal. A retry is likely to get the same one, so
-it needs attention at once."""
+"""The result of a 2xx response that could be a success or a refusal. A retry would probably get the same
+response, so the transaction needs attention immediately."""
 UNCLEAR_ADVICE: Final = 'an unclear answer (refuse with 409, or put "dtm_result": "SUCCESS" at its top level)'
 
 _NAMES: Final = ("dtm_result", "dtmResult", "DtmResult")
 _FIELD: Final = re.compile(rf'"(?:{"|".join(_NAMES)})"\s*:(?!\s*(?:null|"(?i:success))\b)')
-"""Such a field that is not a success: at any depth, but not inside a string, whose quotes are escaped."""
+"""Matches a non-success result field at any depth, except inside a string, where quotes are escaped."""
 _FIRST_WORD: Final = re.compile(r'[\s\ufeff"]*(FAILURE|ONGOING)\b')
 _WORD: Final = re.compile(r"(FAILURE|ONGOING|(?i:SUCCESS))\b")
 _ESCAPE_SEQUENCE: Final = re.compile(r"\\.")
@@ -62,7 +61,7 @@ _ESCAPED: Final = {
 
 
 def escape(text: str) -> str:
-    """Return equal JSON that reads as a success, whatever data it has."""
+    """Return equivalent JSON that is classified as a success regardless of its content."""
     for word, escaped in _ESCAPED.items():
         text = text.replace(word, escaped)
     return text
@@ -81,7 +80,7 @@ def verdict(status: int, text: str | None) -> str:
 def result_in(text: str, *, field: str = "") -> str:
     """Return the result in the body of a 2xx response: SUCCESS, FAILURE, ONGOING or UNCLEAR.
 
-    If the body is an envelope, `field` names the part that has the answer.
+    If the body is an envelope, `field` names the member that contains the result.
     """
     if first := _FIRST_WORD.match(text):
         return first[1]
@@ -102,5 +101,5 @@ def result_in(text: str, *, field: str = "") -> str:
 
 
 def _first_word(value: object) -> str:
-    found = _WORD.match(value) if isinstance(value, str) else None
-    return found[1].upper() if found else UNCLEAR
+    match = _WORD.match(value) if isinstance(value, str) else None
+    return match[1].upper() if match else UNCLEAR

@@ -6,7 +6,7 @@ import random
 from typing import Final
 
 _DOUBLINGS_MAX: Final = 64
-"""Far beyond any limit. Without it, the power would overflow a float after 1,023 retries."""
+"""A cap on the exponent, far above any real limit. Without it, a float would overflow after 1,023 retries."""
 
 
 def backoff_s(retries: int, *, first_s: float, max_s: float, jitter: float = 0.5) -> float:
@@ -14,7 +14,7 @@ def backoff_s(retries: int, *, first_s: float, max_s: float, jitter: float = 0.5
 
     Args:
         retries: The number of retries so far.
-        first_s: The delay before the first retry. It doubles with each further one.
+        first_s: The delay before the first retry. It doubles with each retry.
         max_s: The longest delay.
         jitter: The largest fraction of the delay to cut off at random, so that clients do not retry in
             lockstep. 0 is no jitter, and 1 is full jitter.

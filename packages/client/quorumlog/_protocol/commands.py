@@ -1,4 +1,4 @@
-"""Reads the requests of workers and clients of workflows. Whatever is invalid raises BadRequest."""
+"""Parsers for requests from workflow workers and clients. Invalid input raises BadRequest."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def read_limits(body: Fields) -> tuple[int, int]:
 
 
 def json_text(body: Fields, field: str) -> str:
-    """Return a field with JSON, without a byte order mark, which a worker could not parse."""
+    """Return a JSON field, stripped of any byte order mark, which a worker could not parse."""
     return body.text(field).lstrip("\ufeff")
 
 
@@ -104,7 +104,7 @@ def read_ids(fields: Fields, name: str) -> list[str]:
 
 
 def read_functions(body: Fields) -> Functions:
-    """Return the functions that a worker announces. One with a name that no start accepts is left out."""
+    """Return the functions that a worker announces, omitting any whose name is too long to be started."""
     announced = body.mapping("functions")
     if len(announced) > FUNCTIONS_MAX:
         raise BadRequest(f"a worker may have {FUNCTIONS_MAX} workflow functions")
@@ -127,7 +127,7 @@ def read_message(body: Fields) -> tuple[str, str, str]:
 
 
 def read_arguments(body: Fields, field: str = "arguments") -> str:
-    """Return the arguments of a workflow as JSON. The library may add their corrections as a third item."""
+    """Return a workflow's arguments as JSON. The library may add corrections as a third item."""
     arguments = json_text(body, field)
     match parse(arguments, field):
         case [list(), dict()]:
@@ -138,14 +138,14 @@ def read_arguments(body: Fields, field: str = "arguments") -> str:
 
 
 def _are_corrections(value: object) -> bool:
-    """Return whether these are valid corrections of an argument. None may bypass its annotation."""
+    """Return whether `value` is a valid list of corrections, none of which bypasses the annotation."""
     return isinstance(value, list) and all(
         isinstance(each, list) and len(each) == 3 and each[1] in ("keys", "type", "lost") for each in value
     )
 
 
 def read_call(body: Fields) -> tuple[Run, str]:
-    """Return the first state of the workflow that a request starts, and its arguments as JSON."""
+    """Return the initial state of the workflow that a request starts, and its arguments as JSON."""
     function, arguments = read_name(body, "function"), read_arguments(body)
     at_once, per_minute = read_limits(body)
     queue = function if at_once or per_minute else ""
@@ -153,18 +153,18 @@ def read_call(body: Fields) -> tuple[Run, str]:
 
 
 def read_parent(fields: Fields, gid: str) -> str:
-    """Return the workflow that starts the workflow `gid`; "" if none does."""
+    """Return the id of the workflow that starts `gid`, or "" if there is none."""
     parent = fields.text("parent")
     return "" if parent in ("", gid) else read_gid(Fields({"gid": parent}, "parent"))
 
 
 def read_started_by(fields: Fields) -> str:
-    """Return which call of another workflow a start is. Only workers look into that text."""
+    """Return the label of the workflow call that issued this start. Only workers interpret it."""
     return fields.text("started_by")[:STARTED_BY_CHARACTERS_MAX]
 
 
 def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
-    """Return the request of a workflow's owner, the progress that it publishes, and its failed attempts."""
+    """Return the owner's append request, its published progress and its failed attempts."""
     entries = fields.items("entries")
     if len(entries) > ENTRIES_MAX:
         raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
@@ -225,10 +225,10 @@ def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:
 
 
 def _read_entry(value: object) -> Entry:
-    known = Fields(value, "entry").select(OWNER_FIELDS, TIME_MAX)
-    if known.get("kind") not in _SENT_KINDS or "id" not in known:
+    fields = Fields(value, "entry").select(OWNER_FIELDS, TIME_MAX)
+    if fields.get("kind") not in _SENT_KINDS or "id" not in fields:
         raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_SENT_KINDS))}")
-    entry = Entry(**known)
+    entry = Entry(**fields)
     if not entry.name and "name" in REQUIRED_FIELDS.get(entry.kind, ()):
         raise BadRequest(f"an entry of the kind {entry.kind} needs a name")
     if entry.kind == "message" and not (entry.id.isascii() and entry.id.isdigit()):
@@ -243,5 +243,5 @@ def _read_entry(value: object) -> Entry:
 
 
 def canonical(data: str) -> str:
-    """Return JSON in a form that does not depend on spaces or on the order of keys, to detect duplicates."""
+    """Return JSON with normalized whitespace and key order, for detecting duplicates."""
     return json.dumps(json.loads(data.removeprefix("\ufeff")), sort_keys=True)

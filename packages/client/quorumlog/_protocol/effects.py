@@ -1,8 +1,8 @@
-"""What a rollback has left of a transaction's effects, and how a workflow's journal shows that.
+"""The effects that survive a transaction's rollback, and how to derive them from a workflow's journal.
 
-An initiator may repeat the work under a new id only if nothing is left. So that needs proof: every call that
-may have had an effect was refused, or its compensation has run. `coordinator.models` has the same rule for
-the other kinds of transactions.
+An initiator may repeat the work under a new id only if no effects remain. This requires proof that every call
+that may have had an effect was refused or compensated. `coordinator.models` applies the same rule to the
+other transaction types.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from .refusals import WORK_MAY_STAND, Refusal
 from .state import ROLLBACK, Run
 
 _WRITES: Final = ("transaction", "post")
-"""The types of steps that exist to change something. They pass a barrier."""
+"""The step types whose purpose is to write. They go through a barrier."""
 _CALLS: Final = ("start", "run", "send", "cancel")
 _MAY_WRITE: Final = (*_WRITES, *_CALLS, "step")
 _BEGINNINGS: Final = kinds("begun", "call", "done")
@@ -24,34 +24,32 @@ _FAILURES: Final = kinds("refused", "failed")
 
 
 class Effects(StrEnum):
-    """What is left after a rollback. Anything but NONE means that work may be committed."""
+    """The effects remaining after a rollback. Anything but NONE means that work may be committed."""
 
     NONE = "none"
     POSSIBLE = "possible"
-    """A step has finished that the program has given no compensation, or there is no proof either way."""
+    """A step without a compensation finished, or there is no proof either way."""
     UNEXPECTED = "unexpected"
-    """Work may stand that the program could take for undone: a call was skipped or has no known outcome, or
-    the rollback does not reach an earlier run, or what a restore has lost."""
+    """Work that the program assumes undone may still be committed: a call was skipped or its outcome is
+    unknown, or the rollback does not cover an earlier run or work lost in a restore."""
 
 
 def with_warning(reason: str, effects: Effects | None, *, is_stopped: bool) -> str:
-    """Return the reason for a rollback, with a warning if work may stand that the caller could take for
-    undone. A reason that says so already stays as it is, so the warning is not repeated when it is passed on.
-    """
+    """Return the rollback reason, warning once if work that the caller assumes undone may be committed."""
     if effects is not Effects.UNEXPECTED or is_stopped or Refusal.parse(reason).work_may_stand:
         return reason
     return "; ".join(filter(None, (reason, WORK_MAY_STAND)))
 
 
 def effects_of_workflow(run: Run, journal: Sequence[Entry], *, reported: bool, is_restored: bool) -> Effects:
-    """Return what the rollback of a workflow has left.
+    """Return the effects that remain after a workflow's rollback.
 
     Args:
-        run: Its last state.
-        journal: All its entries.
-        reported: Its worker's answer for what the journal lacks: how its children have ended, and steps that
-            are recorded only at their end.
-        is_restored: Whether it may repeat a workflow that a restore has lost.
+        run: The workflow's final state.
+        journal: The complete journal.
+        reported: Whether the worker reported effects that the journal does not show: those of children, and
+            those of steps that are recorded only on completion.
+        is_restored: Whether the workflow may be a repeat of one lost in a restore.
     """
     standing = [*_standing(journal)]
     if run.generation or any(step.type in _WRITES and step.kind != "done" for step in standing):
@@ -67,10 +65,10 @@ def effects_of_workflow(run: Run, journal: Sequence[Entry], *, reported: bool, i
 def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
     """Yield the steps that may have had an effect, and were neither refused nor compensated.
 
-    Calls of a child are left out, since what stands of them depends on how the child has ended.
+    Calls to a child are omitted, since their effects depend on the child's outcome.
     """
     children = {entry.name for entry in journal if entry.kind == "child"}
-    of_children = {
+    child_call_ids = {
         entry.id for entry in journal if entry.kind in ("child", "request", "call") and entry.name in children
     }
     undone = {entry.id for entry in journal if entry.kind == "undone"}
@@ -79,11 +77,11 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
         if entry.kind == "request" and entry.id and not entry.undo:  # even a step that refuses later
             if entry.type in ("start", "send") and entry.name not in children and entry.id not in undone:
                 yield entry
-        elif entry.kind == "rewound":  # the steps that run again have the same ids
+        elif entry.kind == "rewound":  # re-executed steps reuse their ids
             yield from (step for step in steps.values() if not step.undo)
         elif entry.kind in _BEGINNINGS or (entry.kind in _FAILURES and _may_have_had_effect(entry)):
             is_only_a_call = entry.type in _CALLS or entry.origin in ORIGINS_OF_CALLS
-            if entry.type in _MAY_WRITE and not (is_only_a_call and entry.id in of_children):
+            if entry.type in _MAY_WRITE and not (is_only_a_call and entry.id in child_call_ids):
                 steps[entry.id] = entry
         elif entry.kind in _FAILURES or entry.kind == "undone":
             steps.pop(entry.id, None)
@@ -91,12 +89,12 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
 
 
 def _may_have_had_effect(failure: Entry) -> bool:
-    """Return whether a step may have had an effect. A barrier's refusal also speaks for earlier attempts."""
+    """Return whether a step may have had an effect. A barrier's refusal also covers earlier attempts."""
     is_settled = failure.kind == "refused" and failure.type in _WRITES
     return bool(failure.may_be_committed or (failure.unsure and not is_settled))
 
 
 def _rules_out_lost_work(journal: Sequence[Entry]) -> bool:
-    """Return whether a barrier has had the chance to report an earlier use, and no operator overruled it."""
+    """Return whether a barrier had a chance to report an earlier use and no operator overruled it."""
     is_released = any(entry.kind == "retry" and entry.type == ROLLBACK for entry in journal)
     return not is_released and any(entry.type in _WRITES for entry in journal)

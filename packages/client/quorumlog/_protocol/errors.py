@@ -1,4 +1,4 @@
-"""The reasons for which the protocol refuses a request. `coordinator.errors` has those of the server."""
+"""Errors with which the protocol rejects a request. Server errors are in `coordinator.errors`."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ Applied: TypeAlias = Literal["yes", "no", "unknown"]
 
 
 class CoordinatorError(Exception):
-    """The base of these errors. The text says what the caller can do."""
+    """Base class for coordinator errors. The message explains what the caller can do."""
 
     applied: Applied = "no"
     is_retryable = False
 
 
 class BadRequest(CoordinatorError):
-    """The request is invalid, and will always be refused."""
+    """The request is invalid and will always be rejected."""
 
 
 class NotFound(CoordinatorError):
@@ -24,12 +24,11 @@ class NotFound(CoordinatorError):
 
 
 class Conflict(CoordinatorError):
-    """The request contradicts an earlier decision, e.g. a submit after an abort, or reuses an id for other
-    content."""
+    """The request contradicts an earlier decision (e.g. a submit after an abort) or reuses an id."""
 
 
 class Replaced(CoordinatorError):
-    """The worker's claim on a workflow is no longer valid: another worker has it, or it has finished."""
+    """The worker's claim is no longer valid: another worker owns the workflow, or it has finished."""
 
 
 class IdTaken(Conflict):
@@ -37,7 +36,7 @@ class IdTaken(Conflict):
 
     @classmethod
     def of(cls, gid: str, difference: str = "other arguments") -> IdTaken:
-        """Return the error for the start of a workflow."""
+        """Return the error for a workflow start that reuses an id."""
         return cls(f"there is another transaction with the id {gid}: another function, or {difference}")
 
 

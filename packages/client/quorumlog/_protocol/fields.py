@@ -1,4 +1,4 @@
-"""Reads the fields of received JSON. A wrong value becomes a BadRequest that names the field."""
+"""Typed access to the fields of received JSON. An invalid value raises a BadRequest naming the field."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def parse_object(text: str, where: str) -> dict[str, object]:
 
 
 class Fields:
-    """One JSON object. A field that is null counts as missing, and unknown fields are ignored."""
+    """A JSON object. Null fields count as missing, and unknown fields are ignored."""
 
     __slots__ = ("_values", "_where")
 
@@ -58,7 +58,7 @@ class Fields:
         return self._where + name
 
     def get(self, name: str) -> object:
-        """Return a value of any type; None if it is missing."""
+        """Return a value of any type, or None if it is missing."""
         return self._values.get(name)
 
     def text(self, name: str) -> str:
@@ -86,7 +86,7 @@ class Fields:
         return value
 
     def select(self, types: Mapping[str, type], largest: int) -> dict[str, Any]:
-        """Return the fields that `types` names. Each is a `str`, or an `int` up to `largest`."""
+        """Return the fields listed in `types`. Each is a `str`, or an `int` up to `largest`."""
         selected: dict[str, Any] = {}
         for name, value in self._values.items():
             if (kind := types.get(name)) is str:
@@ -113,7 +113,7 @@ class Fields:
         return texts
 
     def mapping(self, name: str) -> dict[str, object]:
-        """Return the fields of an object. PHP writes an empty object as a list."""
+        """Return the fields of an object. PHP encodes an empty object as a list."""
         value = self._values.get(name)
         if value is None or value == []:
             return {}
@@ -122,7 +122,7 @@ class Fields:
         return value
 
     def text_mapping(self, name: str) -> dict[str, str]:
-        """Return the fields of an object of strings, without those that are null."""
+        """Return an object whose values are strings, omitting null values."""
         texts = {}
         for key, value in self.mapping(name).items():
             if isinstance(value, str):
@@ -131,7 +131,7 @@ class Fields:
                 raise self._wrong(f"{name}.{key}", "a string", value)
         return texts
 
-    def _wrong(self, name: str, wanted: str, value: object) -> BadRequest:
+    def _wrong(self, name: str, expected: str, value: object) -> BadRequest:
         # Do not show the value: it may be long, or a secret in the wrong place.
-        got = str(value) if type(value) is int and abs(value) < 10**20 else _KINDS[type(value)]
-        return BadRequest(f"{self.path(name)} must be {wanted}, not {got}")
+        actual = str(value) if type(value) is int and abs(value) < 10**20 else _KINDS[type(value)]
+        return BadRequest(f"{self.path(name)} must be {expected}, not {actual}")

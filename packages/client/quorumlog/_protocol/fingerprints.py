@@ -1,7 +1,7 @@
-"""Fingerprints, with which a program states what identifies the work of a transaction (ADR 0048).
+"""Fingerprints: program-supplied identifiers for the work of a transaction (ADR 0048).
 
-If two uses of an id both have one, the fingerprints alone decide whether the second is a retry. Only a hash
-leaves the program. Services keep it for months, so the way to compute it is fixed.
+If two uses of an id both have a fingerprint, the fingerprints alone decide whether the second use is a retry.
+Only a hash leaves the program. Services keep it for months, so the algorithm must not change.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from .errors import BadRequest
 from .fields import Fields
 
 PARAMETER: Final = "quorumlog_fingerprint"
-"""The query parameter with which a call carries the hash."""
+"""The query parameter that carries the hash in a call."""
 FIELD: Final = "fingerprint_hash"
-"""The field that has it in requests, records and claims."""
+"""The field that holds the hash in requests, records and claims."""
 HASH_CHARACTERS: Final = 24
-"""The length of a hash. It must fit in the barrier's column `trans_type`, beside the kind and the digest."""
+"""The length of a hash. It must fit in the barrier's `trans_type` column, with the kind and the digest."""
 ENDPOINTS: Final = {"prepare": "prepareWithFingerprint", "submit": "submitWithFingerprint"}
-"""Aliases for requests with a fingerprint. A server that would ignore the field, such as DTM, lacks them."""
+"""Aliases for fingerprinted requests. A server that would ignore the field, like DTM, doesn't serve them."""
 
 _HASH: Final = re.compile(f"[0-9a-f]{{{HASH_CHARACTERS}}}")
 
 
 def hash_fingerprint(gid: str, fingerprint: str | None) -> str:
-    """Return the hash of a fingerprint; "" for None. Raises TypeError or ValueError."""
+    """Return the hash of a fingerprint, or "" for None. Raises TypeError or ValueError."""
     if fingerprint is None:
         return ""
     if not isinstance(fingerprint, str):
@@ -38,7 +38,7 @@ def hash_fingerprint(gid: str, fingerprint: str | None) -> str:
 
 
 def read_hash(fields: Fields) -> str:
-    """Return the hash in a request; "" if it has none. Raises BadRequest."""
+    """Return the hash in a request, or "" if it has none. Raises BadRequest."""
     value = fields.text(FIELD)
     if value and not _HASH.fullmatch(value):
         raise BadRequest(f"{FIELD} must be {HASH_CHARACTERS} lowercase hexadecimal digits")

@@ -1,8 +1,8 @@
-"""DTM's protocol for calls to gRPC methods, for the coordinator, initiators and participants.
+"""DTM's gRPC calling convention, shared by the coordinator, initiators and participants.
 
-A call has the same parameters as over HTTP. Each is an entry of its metadata, with the prefix `dtm-`. Its
-message is the payload. The status OK means done, ABORTED refused, and FAILED_PRECONDITION still running.
-After any other, the outcome is unknown.
+A call has the same parameters as over HTTP, sent as metadata entries prefixed with `dtm-`. The message is the
+payload. Status OK means done, ABORTED means refused, and FAILED_PRECONDITION means still running. Any other
+status leaves the outcome unknown.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ URL: Final = re.compile(
         ) (?P<method>/[\w.]+/\w+)?""",
     re.X | re.A,
 )
-"""A gRPC server, and one of its methods. Without a scheme it needs a port, unless it is a service's name.
+"""Matches a gRPC server and method. Without a scheme, a port is required unless the host is a service name.
 
 go-zero builds direct:///HOST:PORT,... for fixed `endpoints`. For a key in etcd it builds etcd://HOSTS/KEY, or
 since release 1.10.2 etcd:///HOSTS?key=KEY."""
 
 TRAILER_BYTES_MAX: Final = 4 << 20
-"""How much metadata a caller accepts. Beyond it, the status is lost, so a refusal looks like a failure. Its
-reason is in a trailer, where a character takes up to twelve bytes, and gRPC's default is only 8 KiB."""
+"""The maximum metadata size that a caller accepts. Above it the status is lost, so a refusal looks like a
+failure. The reason is sent in a trailer at up to 12 bytes per character, and gRPC's default is only 8 KiB."""
 
 _PREFIX: Final = "dtm-"
 _NAME: Final = re.compile(rf"(?!{_PREFIX}|grpc-)[0-9a-z_.-]+")
 _HTTP_ONLY: Final = frozenset({"content-type", "user-agent"})
-"""gRPC sets these itself. In a transaction with both kinds of call, only those over HTTP get them."""
+"""Headers that gRPC sets itself. A transaction that mixes protocols sends them only on HTTP calls."""
 
 
 def method_of(url: str) -> str:
-    """Return the path of the gRPC method that a URL names, such as /bank.Bank/Pay; "" for any other URL."""
-    found = URL.fullmatch(url)
-    return (found and found["method"]) or ""
+    """Return the gRPC method path in a URL, such as /bank.Bank/Pay, or "" for any other URL."""
+    match = URL.fullmatch(url)
+    return (match and match["method"]) or ""
 
 
 def to_metadata(
@@ -52,10 +52,10 @@ def to_metadata(
     """Return the metadata of a call, which is signed like a POST to the path `method`. Raises ValueError."""
     metadata: Metadata = []
     if keys:
-        params, own = query_and_headers(params, is_signed=True)
-        own |= signature_headers(keys, "POST", method, params, message)
-        headers = {name: value for name, value in headers.items() if name.lower() not in own}
-        metadata += own.items()
+        params, signed_headers = query_and_headers(params, is_signed=True)
+        signed_headers |= signature_headers(keys, "POST", method, params, message)
+        headers = {name: value for name, value in headers.items() if name.lower() not in signed_headers}
+        metadata += signed_headers.items()
     if not "".join(params.values()).isascii():
         raise ValueError("the id of a transaction, and the name of a workflow, must be ASCII for gRPC")
     metadata += [(_PREFIX + name, value) for name, value in params.items()]
@@ -90,12 +90,12 @@ def from_metadata(
 
 
 def verdict(code: str, details: str) -> str:
-    """Return the result of a call from its gRPC status, with the values of `answers.verdict`."""
+    """Return the result of a call from its gRPC status, using the same values as `answers.verdict`."""
     if code == "ABORTED" and details == "ONGOING":  # DTM's clients before version 1.10
         return "ONGOING"
     return {"OK": "SUCCESS", "ABORTED": "FAILURE", "FAILED_PRECONDITION": "ONGOING"}.get(code, "")
 
 
 def describe(code: str, details: str) -> str:
-    """Return a status as readable text. A refusal is only its reason, which callers may parse."""
+    """Return a status as readable text. For a refusal, return just the reason, which callers may parse."""
     return details if details and verdict(code, details) == "FAILURE" else f"gRPC {code}: {details}"

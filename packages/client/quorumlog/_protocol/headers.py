@@ -1,6 +1,6 @@
-"""The rules for the headers that go with calls to participants: `branch_headers`, and those of a relay.
+"""Rules for the headers sent to participants: `branch_headers` and a relay's headers.
 
-The coordinator, the initiator and the relay all make such calls, so all apply these rules.
+The coordinator, the initiator and the relay all call participants, so they share these rules.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 HEADERS_BYTES_MAX: Final = 16 << 10
-"""The total size of a new transaction's headers. By default, gRPC and Node.js accept no more."""
+"""The maximum total size of a new transaction's headers, which is the default limit of gRPC and Node.js."""
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]*")
@@ -29,18 +29,18 @@ _RESERVED: Final = frozenset(
         "upgrade",
     )
 )
-"""The connection sets these headers, not the initiator of a transaction."""
+"""Headers that belong to the connection, which an initiator may not set."""
 
 
 def given_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
-    """Return the headers without those whose value is None, which the coordinator also leaves out."""
+    """Return the headers whose value is not None. The coordinator drops None values too."""
     return {name: value for name, value in headers.items() if value is not None}
 
 
 def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> None:
-    """Raise ValueError if these headers, which its message calls `what`, may not be sent to participants.
+    """Raise ValueError if the headers may not be sent to participants. `what` names them in the message.
 
-    The message shows no value, and no invalid name either: that may be a whole line with its credentials.
+    The message never includes a value or an invalid name, which could be a whole line with credentials.
     """
     for name, value in headers.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name):
@@ -54,7 +54,7 @@ def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> N
 
 
 def size_problem(headers: Mapping[str, str]) -> str:
-    """Return why `branch_headers` are too large, or "". Only for a new transaction: stored ones go on."""
+    """Return an error message if `branch_headers` are too large, or "". Stored transactions are exempt."""
     size = sum(len(name) + len(value.encode()) for name, value in headers.items())
     return (
         f"branch_headers: {size} bytes are more than {HEADERS_BYTES_MAX}" if size > HEADERS_BYTES_MAX else ""
@@ -62,6 +62,6 @@ def size_problem(headers: Mapping[str, str]) -> str:
 
 
 def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:
-    """Return `headers`, and those of `defaults` that they do not override. Names are case-insensitive."""
+    """Merge `headers` over `defaults`, comparing names case-insensitively."""
     overridden = {name.lower() for name in headers}
     return {name: value for name, value in defaults.items() if name.lower() not in overridden} | dict(headers)

@@ -1,4 +1,4 @@
-"""Commands that messages suggest to an operator, who may paste them into a shell."""
+"""Shell commands that messages suggest to an operator."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import shlex
 
 
 def tx_command(name: str, *operands: str, options: str = "") -> str:
-    """Return `quorumlog tx NAME ...`. Users choose the operands, such as ids, so they are quoted, and none
-    can pass for an option."""
+    """Return a `quorumlog tx NAME ...` command line. Operands such as ids are user input, so they are quoted
+    and cannot be mistaken for options."""
     if any(operand.startswith("-") for operand in operands):
         words = [options, "--", shlex.join(operands)]
     else:

@@ -1,7 +1,7 @@
-"""Whether a request is a retry of the one that had its id before (ADR 0048).
+"""Detection of retries: whether a request repeats the earlier request with the same id (ADR 0048).
 
-Barriers, the coordinator and its stand-in for tests all decide this here. They differ only in what they have
-kept of the earlier request.
+Barriers, the coordinator and its test double all use this module. They differ only in how much of the earlier
+request they store.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from typing import NamedTuple
 
 
 class Match(Enum):
-    """How two requests with one id are related."""
+    """The relationship between two requests with the same id."""
 
     SAME = auto()
     OTHER_ATTEMPT = auto()
-    """A retry with other payloads, which only an equal fingerprint reveals."""
+    """A retry with different payloads, recognizable only by its matching fingerprint."""
     OTHER_USE = auto()
     """Different work."""
 
 
 class Identity(NamedTuple):
-    """What identifies a request besides its id."""
+    """The identity of a request, apart from its id."""
 
     fingerprint_hash: str
-    """The hash of what the program has stated (`fingerprints.py`); "" if it has stated nothing."""
+    """The hash of the program's fingerprint (`fingerprints.py`), or "" if there is none."""
     forms: Sequence[object] | None
-    """The forms in which its content is known, usually as digests. "" stands for one that it lacks. None if
-    the content is unknown, which matches any."""
+    """The known representations of the content, usually digests, with "" for a missing one. None means that
+    the content is unknown and matches anything."""
 
     def compare(self, other: Identity) -> Match:
         """Compare two requests: by their fingerprints if both have one, and otherwise by their content."""
@@ -40,7 +40,7 @@ class Identity(NamedTuple):
         return Match.SAME if has_same_content else Match.OTHER_ATTEMPT
 
     def has_same_content(self, other: Identity) -> bool:
-        """Return whether both have a form in common, whatever their fingerprints."""
+        """Return whether the requests share a content representation, ignoring fingerprints."""
         if self.forms is None or other.forms is None:
             return True
         return any(form and form in other.forms for form in self.forms)

@@ -1,4 +1,4 @@
-"""The limits of the requests of workers and clients. Those of a journal are in `machine.py`."""
+"""Limits on worker and client requests. Journal limits are in `machine.py`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ REQUEST_BYTES_MAX: Final = 1 << 20
 """This also limits a stored transaction, which is JSON as well. The store accepts 1.5 MiB per write."""
 COMMANDS_MAX: Final = 500
 ENTRIES_MAX: Final = 1_000
-"""Entries in one command."""
+"""Entries per command."""
 FAILURES_MAX: Final = 10
-"""Reports of failed attempts in one command. Each is a change in one write, and etcd allows 128."""
+"""Failed-attempt reports per command. Each adds an operation to a single write, and etcd allows 128."""
 WATCHED_MAX: Final = 2_000
-"""Workflows that one long poll names."""
+"""Workflows per long poll."""
 AWAITED_MAX: Final = 1_000
-"""The workflows that one workflow says it waits for. One that waits for more is not suspended."""
+"""Workflows that a workflow may report as awaited. If it waits for more, it is not suspended."""
 FUNCTIONS_MAX: Final = 1_000
-"""Workflow functions of one worker."""
+"""Workflow functions per worker."""
 LOCK_KEYS_MAX: Final = 100
-"""The write that ends a workflow deletes them all, and etcd allows 128 changes."""
+"""Keys per lock. A workflow's final write deletes them all, and etcd allows 128 operations."""
 PROGRESS_BYTES_MAX: Final = 65_536
 LIMIT_MAX: Final = 1_000
-"""The largest concurrency or rate limit of a function. Each start writes the list of workflows that count."""
+"""The maximum concurrency or rate limit. Each start writes the list of workflows counted against it."""
 TIME_MAX: Final = 10**14
 
 GID_CHARACTERS_MAX: Final = 128

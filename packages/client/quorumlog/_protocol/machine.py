@@ -1,8 +1,8 @@
-"""The state machine of one workflow: pure functions from its state and a request to a `Decision`.
+"""The workflow state machine: pure functions that map a state and a request to a `Decision`.
 
-Whatever can race is decided here, once: who owns the workflow, whether an event or its deadline came first,
-and whether a cancel came before the end. `coordinator.workflows.store` writes a decision on condition that
-the state is unchanged, and otherwise has it decided again. `quorumlog.testing` applies it in memory.
+All races are resolved here: who owns the workflow, whether an event beat its deadline, and whether a cancel
+arrived before completion. `coordinator.workflows.store` writes a decision only if the state is unchanged, and
+recomputes it otherwise. `quorumlog.testing` applies decisions in memory.
 """
 
 from __future__ import annotations
@@ -19,36 +19,36 @@ from .rewinds import Rewind
 from .state import BARRIERS, ROLLBACK, Run, Status
 
 SUSPECT_FROM: Final = 3
-"""A workflow that has lost this many workers in a row may be what kills them. A worker runs only one such
-suspect at a time, so that the innocent ones make progress and are cleared."""
+"""A workflow that loses this many workers in a row is suspected of crashing them. A worker runs only one
+suspect at a time, so that innocent workflows make progress and are cleared."""
 EXPIRIES_MAX: Final = 5
 """After this many expired leases in a row, a workflow halts until an operator retries it."""
 
 EVENT_BYTES_MAX: Final = 400_000
-"""The limit of one event as JSON. It is also that of a step's result."""
+"""The maximum JSON size of an event or a step result."""
 ALL_EVENTS_BYTES_MAX: Final = 6 << 20
 EVENTS_MAX: Final = 10_000
 """Events and messages in one journal."""
 JOURNAL_BYTES_MAX: Final = 48 << 20
-"""More than the library's limits allow a worker to append. A rollback may exceed it."""
+"""Set above what the library's own limits let a worker append. A rollback may exceed it."""
 ENDS_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 4
-"""A larger journal gets no outcomes of children from the coordinator. Its owner has its own limits."""
+"""The journal size at which the coordinator stops appending child outcomes. The owner has its own limits."""
 _ENTRY_BYTES: Final = 200
-"""About what an entry takes besides its texts."""
+"""The approximate size of an entry, excluding its strings."""
 _IRREVERSIBLE: Final = "it is past its point of no return, and cannot be rolled back"
 _BEFORE_FLAG: Final = ". Before that: "
-"""Separates the text of a flag from the reason for attention that a worker had reported."""
+"""Separates a flag's text from the attention reason previously reported by a worker."""
 
 Functions: TypeAlias = Mapping[str, Sequence[int]]
-"""The workflow functions that a worker has announced, each with `at_once` and `per_minute`."""
+"""The workflow functions announced by a worker, each with its `at_once` and `per_minute` limits."""
 
 
 class Lease(Enum):
     HELD = auto()
     EXPIRED = auto()
-    """The worker has stopped sending heartbeats: it has crashed, or is blocked or cut off."""
+    """The worker stopped sending heartbeats because it crashed, is blocked or is partitioned."""
     RELEASED = auto()
-    """The worker has shut down, or there is none."""
+    """The worker shut down, or there is none."""
 
 
 class Now(NamedTuple):
@@ -56,42 +56,41 @@ class Now(NamedTuple):
 
     unix_ms: int
     steady_ms: int
-    """New timers count from here."""
+    """The start time for new timers."""
     reached_ms: int
-    """Timers fire up to here. It is less than `steady_ms` on a node that has only just started."""
+    """The time up to which timers fire. It lags `steady_ms` on a node that has just started."""
 
 
 class Decision(NamedTuple):
-    """The new state of a workflow, and what else changes in the same write."""
+    """A workflow's new state, and the other changes made in the same write."""
 
     run: Run
     entries: Sequence[Entry] = ()
-    """To append to its journal."""
+    """The entries to append to the journal."""
     status: Status | None = None
-    """Its new status. With a final one, `run` is deleted."""
+    """The new status. A final status deletes `run`."""
     text: str = ""
-    """With a new status: the result as JSON, or the reason for the rollback. With a new generation: its
-    arguments."""
+    """The JSON result or rollback reason for a new status, or the arguments for a new generation."""
     attention: str | None = None
-    """Why it needs an operator from now on; "" if it no longer does."""
+    """The new attention reason, or "" to clear it."""
     is_stopped: bool = False
-    """With the status `failed`: not everything was compensated."""
+    """For status `failed`: whether some steps were left uncompensated."""
     is_rewound: bool = False
-    """Whether it ends a rewind."""
+    """Whether the decision completes a rewind."""
     effects: Effects = Effects.POSSIBLE
-    """With the status `failed`: what the rollback has left."""
+    """For status `failed`: the effects remaining after the rollback."""
 
 
 class ChildEnd(NamedTuple):
-    """How a workflow has ended that another one waits for."""
+    """The outcome of a workflow that another workflow is waiting for."""
 
     unix_ms: int
     gid: str
     how: Literal["succeeded", "rolled back", "stopped"]
     text: str
-    """Its result as JSON, or the reason."""
+    """The result as JSON, or the reason."""
     may_be_committed: bool = False
-    """Whether it was rolled back, but may have left work."""
+    """Whether the workflow was rolled back but may have left committed work."""
 
     @classmethod
     def of(
@@ -103,41 +102,41 @@ class ChildEnd(NamedTuple):
 
 
 class Restart(NamedTuple):
-    """What a workflow drops when it continues as new."""
+    """The journal prefix that a workflow drops when it continues as new."""
 
     entries: int
-    """The first entries of its journal. The worker has appended copies of those that it still needs."""
+    """The number of entries dropped. The worker has already appended copies of any it still needs."""
     messages: int
-    """The messages among them that it has received."""
+    """The number of received messages among the dropped entries."""
     size: int
-    """Their bytes."""
+    """The size of those messages in bytes."""
 
 
 class Append(NamedTuple):
-    """A request of a workflow's owner. With `number` 0 it only asks for new entries."""
+    """A request from a workflow's owner. If `number` is 0, the request only polls for new entries."""
 
     worker: str
     claim: int
     seen: int
-    """How many entries of the journal the worker has."""
+    """The number of journal entries the worker has seen."""
     number: int = 0
-    """Counts the requests of this claim from 1, so that a duplicate is recognized."""
+    """The sequence number within this claim, starting at 1, used to detect duplicates."""
     entries: Sequence[Entry] = ()
     dropped_timers: Sequence[str] = ()
-    """Timers that nothing waits for any more."""
+    """Timers that are no longer awaited."""
     is_healthy: bool = False
-    """Whether the workflow has shown that it does not kill its worker."""
+    """Whether the workflow has shown that it does not crash its worker."""
     attention: str | None = None
     halt: Literal["", "here", "everywhere"] = ""
-    """Gives the workflow up: this worker cannot resume it, or none may until an operator says so."""
+    """Releases the workflow and bars this worker, or every worker until an operator intervenes."""
     status: Status | None = None
     text: str = ""
     suspend: Sequence[str] | None = None
-    """Gives the workflow up until it has a new entry, or one of these children has ended."""
+    """Releases the workflow until it has a new entry or one of these children finishes."""
     restart: Restart | None = None
-    """Gives the workflow up, so that any worker begins it again with `text` as its arguments."""
+    """Releases the workflow so that any worker can restart it with `text` as its arguments."""
     is_stopped: bool = False
-    """With the status `failed`: an operator has stopped one of its children, whose steps therefore remain."""
+    """For status `failed`: an operator stopped one of the children, so that child's steps remain."""
     is_compensated: bool = False
     """Whether the worker has compensated the later steps of a rewind."""
     awaited: Mapping[str, str] | None = None
@@ -145,9 +144,9 @@ class Append(NamedTuple):
     is_checked: bool = False
     """After a restore: the barriers agree with the journal."""
     has_lost_steps: bool = False
-    """After a restore: the barriers have steps that the journal lacks."""
+    """After a restore: the barriers have steps that are missing from the journal."""
     may_be_committed: bool = True
-    """With the status `failed`: whether work may stand that the journal does not show (`effects.py`)."""
+    """For status `failed`: whether there may be committed work that the journal omits (`effects.py`)."""
 
 
 # --- ownership ----------------------------------------------------------------------------------------------
@@ -159,17 +158,17 @@ def is_barred(run: Run, worker: str) -> bool:
 
 
 def has_slot(run: Run) -> bool:
-    """Return whether a workflow counts against `at_once`. One whose worker has died still does."""
+    """Return whether a workflow counts against `at_once`. It still counts after its worker dies."""
     return bool(run.process) or run.keeps_slot
 
 
 def needs_slot(run: Run) -> bool:
-    """Return whether a workflow must pass its function's limits."""
+    """Return whether a workflow must be admitted under its function's limits."""
     return bool(run.queue) and not has_slot(run)
 
 
 def with_limits(run: Run, functions: Functions | None) -> Run:
-    """Give a workflow that has not begun the limits that a worker has announced. A client knows none."""
+    """Apply a worker's announced limits to a workflow that has not started. Clients don't know them."""
     if run.starts or run.is_aborting or functions is None or run.function not in functions:
         return run
     at_once, per_minute = functions[run.function]
@@ -184,9 +183,9 @@ def expiries(run: Run, owner: Lease) -> int:
 
 
 def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect: bool) -> Decision:
-    """Give a workflow to a worker if it is free. `owner` is the lease of the worker that has it now.
+    """Assign an unowned workflow to a worker. `owner` is the lease state of the current owner.
 
-    The worker owns it if the new state names it. `Run.starts` is then its claim, a fencing token.
+    The claim succeeded if the new state names the worker. `Run.starts` is then its fencing token.
     """
     if run.process == worker or owner is Lease.HELD or is_barred(run, worker):
         return Decision(run)
@@ -208,9 +207,9 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
 
 
 def flag(run: Run, why: str, attention: str) -> Decision:
-    """Say why a workflow would wait forever for a slot, a lock or a worker; "" if it no longer does.
+    """Flag a workflow that would wait forever for a slot, lock or worker. An empty `why` clears the flag.
 
-    `attention` is its present reason for attention. What a worker has reported outlasts the flag.
+    `attention` is the current attention reason. A reason reported by a worker outlasts the flag.
     """
     if run.is_flagged == bool(why):
         return Decision(run)
@@ -230,10 +229,10 @@ def append(
     token: int = 0,
     ends: Sequence[ChildEnd] = (),
 ) -> Decision:
-    """Apply a request of the owner, and end the waits that are over. Raises Replaced and Conflict.
+    """Apply the owner's request and resolve any satisfied waits. Raises Replaced or Conflict.
 
-    `token` is the fencing token if the workflow is first in the queues of its lock. `ends` are those of the
-    workflows that it waits for.
+    `token` is the fencing token if the workflow heads its lock's queues. `ends` are the outcomes of the
+    workflows it awaits.
     """
     if (request.worker, request.claim) != (run.process, run.starts):
         raise Replaced("another worker has taken the workflow over")
@@ -245,7 +244,7 @@ def append(
         return end_waits(Decision(run), now, token, ends)
     if run.rewinds_to or run.is_aborting:
         request = request._replace(entries=[entry for entry in request.entries if entry.kind != "pivot"])
-    if run.rewinds_to:  # the owner may not know yet, and the operator was first
+    if run.rewinds_to:  # the operator's request came first, though the owner may not have seen it
         entries = [entry for entry in request.entries if entry.kind != "rollback"]
         request = request._replace(entries=entries, status=None, restart=None, suspend=None)
     decision = _record(run, request, now)
@@ -277,21 +276,21 @@ def append(
 def end_rollback(
     failed: Decision, request: Append, journal: Sequence[Entry], *, is_restored: bool
 ) -> Decision:
-    """Complete the decision that a workflow has failed. `journal` is without the entries of the decision."""
+    """Add the remaining effects to a `failed` decision. `journal` excludes the decision's entries."""
     entries = [*journal, *failed.entries]
-    left = effects_of_workflow(
+    effects = effects_of_workflow(
         failed.run, entries, reported=request.may_be_committed, is_restored=is_restored
     )
-    return failed._replace(effects=left)
+    return failed._replace(effects=effects)
 
 
 def _halted(run: Run) -> Run:
-    """Release a workflow. With tickets it keeps its slot, or those that wait for its keys could take all."""
+    """Release a workflow. If it has tickets it keeps its slot, or its lock's waiters could take them all."""
     return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
 
 
 def _unqueued(run: Run) -> Run:
-    """Let a rollback go on without waiting for a slot."""
+    """Let a rollback proceed without waiting for a slot."""
     return run if has_slot(run) else run._replace(queue="")
 
 
@@ -319,7 +318,7 @@ def _restarted(run: Run, dropped: Restart) -> Run:
 
 
 def _aborting(run: Run) -> Run:
-    """Begin a rollback. The workflow keeps the lock that it has, and waits for none."""
+    """Start a rollback. The workflow keeps a lock it holds but stops waiting for one."""
     locks = () if run.lock_wait else run.locks
     return run._replace(is_aborting=True, locks=locks, lock_wait="", rewinds_to="", awaited={})
 
@@ -352,7 +351,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     if request.entries and size > JOURNAL_BYTES_MAX * (1 + is_rollback):
         raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB. Split the workflow")
     entries = [*request.entries]
-    if entries and run.starts == 1 and not run.size:  # a worker that has started it has no entry `claim`
+    if entries and run.starts == 1 and not run.size:  # the starting worker has no `claim` entry
         entries[0] = entries[0]._replace(worker=run.process)
     run = run._replace(
         length=run.length + len(request.entries),
@@ -380,7 +379,7 @@ def has_due_timer(run: Run, now: Now) -> bool:
 
 
 def end_waits(decision: Decision, now: Now, token: int, ends: Sequence[ChildEnd] = ()) -> Decision:
-    """Grant the lock if `token` is not 0, and append the `ends` and the timers that are due, in order."""
+    """Grant the lock if `token` is not 0, and append `ends` and due timers in chronological order."""
     run = decision.run
     if token and run.lock_wait:
         entry = Entry("granted", id=run.lock_wait, data=str(token), at=now.unix_ms)
@@ -410,15 +409,15 @@ def _fire_timers(decision: Decision, now: Now) -> Decision:
     due = sorted((deadline, timer) for timer, deadline in run.timers.items() if deadline <= now.reached_ms)
     if not due:
         return decision
-    left = {timer: deadline for timer, deadline in run.timers.items() if deadline > now.reached_ms}
+    pending = {timer: deadline for timer, deadline in run.timers.items() if deadline > now.reached_ms}
     entries = [Entry("fired", id=timer, at=now.unix_ms) for _, timer in due]
-    fired = _notify(run._replace(timers=left), entries)
+    fired = _notify(run._replace(timers=pending), entries)
     return decision._replace(run=fired.run, entries=[*decision.entries, *fired.entries])
 
 
 def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
-    """Append entries of the coordinator. The owner is told of them until it confirms that it has them. A
-    suspended workflow is offered to the workers again."""
+    """Append coordinator entries, which are sent to the owner until it acknowledges them. A suspended
+    workflow is offered to the workers again."""
     return Decision(
         run._replace(length=run.length + len(entries), is_unread=True, is_suspended=False, children=()),
         entries,
@@ -429,18 +428,18 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
 
 
 def send_event(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildEnd] = ()) -> Decision:
-    """Accept an event whose name is new. Raises Conflict."""
+    """Accept an event with a new name. Raises Conflict."""
     return _deliver(run, Entry("event", name=name, data=data), now, ends)
 
 
 def send_message(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildEnd] = ()) -> Decision:
-    """Accept a message whose id is new, and give it the next number. Raises Conflict."""
+    """Accept a message with a new id and assign it the next number. Raises Conflict."""
     run = run._replace(messages=run.messages + 1)
     return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now, ends)
 
 
 def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Decision:
-    """Append an event or a message, after the timers that are due and the ends of children."""
+    """Append an event or message, after any due timers and child outcomes."""
     kind, size = entry.kind, len(entry.data.encode())
     if run.is_aborting:
         raise Conflict(f"it is being rolled back, and receives no more {kind}s")
@@ -458,15 +457,15 @@ def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Deci
 
 
 def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
-    """Begin the rollback. The owner keeps the workflow: only it can wait for the steps that are running.
+    """Start the rollback. The owner keeps the workflow, since only the owner can wait for running steps.
 
-    `is_restored` says that it may repeat a workflow which a restore has lost. Raises Conflict.
+    `is_restored` means that the workflow may be a repeat of one lost in a restore. Raises Conflict.
     """
     if run.is_irreversible:
         raise Conflict(_IRREVERSIBLE)
-    if not run.starts and ROLLBACK not in run.holds:  # no worker has had it, so it has had no effect
-        left = effects_of_workflow(run, (), reported=False, is_restored=is_restored)
-        return Decision(run, status=Status.FAILED, text=reason, attention="", effects=left)
+    if not run.starts and ROLLBACK not in run.holds:  # never claimed, so it had no effect
+        effects = effects_of_workflow(run, (), reported=False, is_restored=is_restored)
+        return Decision(run, status=Status.FAILED, text=reason, attention="", effects=effects)
     run = _unqueued(_aborting(_unbarred(run)))._replace(is_flagged=False)
     cancelled = _notify(run, [Entry("cancel", data=reason)])
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
@@ -475,7 +474,7 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
 def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff.
 
-    A rollback in a deadlock leaves its queue: a cancel, which ends other deadlocks, came already.
+    A deadlocked rollback leaves its queue, since cancelling, the usual remedy, has already been tried.
     """
     if run.is_aborting and is_deadlocked:
         run = _unqueued(run)
@@ -483,7 +482,7 @@ def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
 
 
 def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> Decision:
-    """Have the owner end a step or a compensation with a result. Raises Conflict."""
+    """Have the owner complete a step or a compensation with a result. Raises Conflict."""
     if (size := len(result.encode())) > EVENT_BYTES_MAX:
         raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
     entry = Entry("complete", id=step, type=op, name=name, data=result, at=now.unix_ms)
@@ -505,10 +504,9 @@ def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
 
 
 def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_compensated: bool) -> Decision:
-    """Make the entries of the later steps void, and let any worker run these again. `journal` is without the
-    entries of the decision.
+    """Void the rewound steps' entries so any worker can rerun them. `journal` excludes `decision.entries`.
 
-    This happens once the owner says that they are compensated, or if there is no owner and none needs to be.
+    This happens once the owner reports them compensated, or if there is no owner and nothing to compensate.
     """
     run, rewind = decision.run, Rewind([*journal, *decision.entries], decision.run.rewinds_to)
     if not is_compensated and (run.process or rewind.to_undo()):

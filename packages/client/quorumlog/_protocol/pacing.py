@@ -1,20 +1,20 @@
-"""Decides how long a batch of writes waits for the previous one.
+"""Pacing of write batches: how long a batch waits for the previous one.
 
-Waiting makes batches larger, which saves CPU time. But while the previous batch is only crossing the network,
-waiting gains nothing, and costs a round trip. So, as in delay-based congestion control, the time of a round
-is split in two:
+Waiting makes batches larger, which saves CPU time. But while the previous batch is merely crossing the
+network, waiting gains nothing and costs a round trip. As in delay-based congestion control, the duration of a
+round is therefore split in two:
 
-    base time        what a round takes without load
-    queueing delay   the rest. It grows when a CPU on the way is the limit
+    base time        the duration of a round without load
+    queueing delay   the remainder, which grows when a CPU along the path is the bottleneck
 
-If the base time is long, and is most of a round, batches are *pipelined*: they follow each other after
-half of the queueing delay, so they grow with the load. Otherwise a batch waits until the previous one has
-ended or is overdue.
+If the base time is long and dominates the round, batches are *pipelined*: they are spaced by half the
+queueing delay, so they grow with the load. Otherwise a batch waits until the previous one completes or is
+overdue.
 
-A round that is quicker than the base time lowers it at once. It rises only as far as all recent rounds were
-slower than their writes can explain, so that sustained load is not mistaken for distance.
+A faster round lowers the base time immediately. The base time rises only to the extent that all recent rounds
+were slower than their writes can explain, so sustained load is not mistaken for distance.
 
-Only speed depends on these estimates. A caller that needs two writes in order awaits the first.
+These estimates affect only performance. A caller that needs two writes ordered awaits the first.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from math import inf
 from typing import Final, NamedTuple
 
 IN_FLIGHT_BATCHES_MAX: Final = 16
-"""Twice as many as a steady pipeline has, so that only a stall reaches the limit."""
+"""Twice the depth of a steady pipeline, so that only a stall reaches the limit."""
 BATCHES_PER_ROUND_MAX: Final = 8
 """With this many, the average write waits for a sixteenth of a round. More would gain little."""
 INTERVAL_S_MIN: Final = 0.004
-"""About the CPU time that a round costs a cluster of slow machines, however few writes it has."""
+"""The approximate fixed CPU cost of a round on a cluster of slow machines."""
 PIPELINED_ROUND_S_MIN: Final = 2 * INTERVAL_S_MIN
-"""A shorter round has no room for a second batch."""
+"""A shorter round is too short to fit a second batch."""
 WORK_PER_WRITE_S: Final = 0.002
-"""About the CPU time that a slow machine needs for a write."""
+"""The approximate CPU time per write on a slow machine."""
 LIGHT_LOAD_WRITES_MAX: Final = 32
 """More writes in flight can explain any delay, since a throttled machine may be much slower still."""
 RECENT_ROUNDS: Final = 8
-"""The queueing delay is the median of this many rounds, so that an outlier changes little."""
+"""The queueing delay is the median over this many rounds, which dampens outliers."""
 
 
 class Round(NamedTuple):
@@ -45,7 +45,7 @@ class Round(NamedTuple):
     sent_s: float
     writes: int
     work_s: float
-    """How much of its duration the writes in flight can explain, including its own."""
+    """The part of the round's duration attributable to in-flight writes, including this batch's."""
 
 
 class Pacer:
@@ -64,7 +64,7 @@ class Pacer:
         return self._base_s >= max(PIPELINED_ROUND_S_MIN, self._queueing_s)
 
     def wait_s(self, now_s: float) -> float:
-        """Return how much longer the next batch may wait for the last one; infinity at the limit."""
+        """Return how much longer the next batch may wait for the last, or infinity at the in-flight limit."""
         if self.in_flight_batches >= IN_FLIGHT_BATCHES_MAX:
             return inf
         if self.is_pipelining:
@@ -83,8 +83,8 @@ class Pacer:
         return Round(now_s, writes, self._in_flight_writes * WORK_PER_WRITE_S if is_light else inf)
 
     def end(self, now_s: float, ended: Round, *, was_replicated: bool) -> None:
-        """Record that a batch has ended. Its time counts only if it `was_replicated`: an error may come at
-        once, or after a timeout."""
+        """Record that a batch completed. Its duration counts only if it `was_replicated`, since an error may
+        arrive immediately or after a timeout."""
         self.in_flight_batches -= 1
         self._in_flight_writes -= ended.writes
         if was_replicated:

@@ -1,14 +1,14 @@
-"""Digests of payloads, which tell a retry from another use of the same id (ADR 0048).
+"""Digests of payloads, which distinguish a retry from a reused id (ADR 0048).
 
-Payloads are compared as JSON, without what may differ in a retry or must not be stored in any form:
+Payloads are compared as JSON, excluding anything that may differ in a retry or must never be stored:
 
-    credentials   fields and query parameters that are named like one, and the secrets of URLs in a payload
+    credentials   fields and query parameters with credential-like names, and secrets in a payload's URLs
     timestamps    dates with a time of day, as in ISO 8601 or HTTP, and Unix times from 2017 to 2049
-    hosts         that of a participant's URL
+    hosts         the host of a participant's URL
 
 Every byte of a binary payload counts.
 
-Services keep these digests for months, and compare them with those of later releases. So the rules are fixed.
+Services keep these digests for months and compare them across releases, so the rules must not change.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from .payloads import Payload
 from .redaction import is_credential_name, is_secret_name, redact_url
 
 PARAMETER: Final = "quorumlog_digest"
-"""The query parameter with which a call carries its digest."""
+"""The query parameter that carries a call's digest."""
 FIELD: Final = "payload_digest"
-"""The field that has it in requests, records and claims."""
+"""The field that holds the digest in requests, records and claims."""
 FORMAT: Final = re.compile(r"[0-9a-f]{8}")
 PARSED_CHARACTERS_MAX: Final = 32_768
-"""For all payloads of a saga or message. Parsing this much blocks the coordinator for about a millisecond."""
+"""The total parsed per saga or message. Parsing this much blocks the coordinator for about 1 ms."""
 
 _ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
 _ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
@@ -51,7 +51,7 @@ _to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_
 _NAMES_MAX: Final = 4_096
 _NAME_CHARACTERS_MAX: Final = 64
 _kept_names: Final[set[str]] = set()
-"""A cache of field names that are not left out. Testing a name takes ten times as long as parsing it."""
+"""A cache of field names that are not excluded. Testing a name takes ten times as long as parsing it."""
 
 
 def payload_digest(gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
@@ -61,7 +61,7 @@ def payload_digest(gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
 
 
 def calls_of_steps(urls: Iterable[str], payloads: Sequence[Payload]) -> Iterator[tuple[str, Payload]]:
-    """Yield the calls of a saga or message. Large payloads count in full, as while the id is known."""
+    """Yield the calls of a saga or message. Large payloads are hashed whole, with nothing excluded."""
     is_large = sum(map(len, payloads)) > PARSED_CHARACTERS_MAX
     for url, payload in zip(urls, payloads, strict=True):
         if is_large and isinstance(payload, str):
@@ -70,12 +70,12 @@ def calls_of_steps(urls: Iterable[str], payloads: Sequence[Payload]) -> Iterator
 
 
 def branch_digest(gid: str, payload: Payload) -> str:
-    """Return the digest of a TCC branch. It has no URL, since the coordinator does not know that of a try."""
+    """Return a TCC branch's digest. The URL is omitted because the coordinator doesn't know the try's."""
     return payload_digest(gid, [("", payload)])
 
 
 def read_given(fields: Fields, name: str) -> str:
-    """Return the digest in a field of a request; "" if it has none. Raises BadRequest."""
+    """Return the digest in a field of a request, or "" if it has none. Raises BadRequest."""
     digest = fields.text(name)
     if digest and not FORMAT.fullmatch(digest):
         raise BadRequest(f"{name} must be eight hexadecimal digits")
@@ -83,15 +83,15 @@ def read_given(fields: Fields, name: str) -> str:
 
 
 def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
-    """Return the digest that the sender of a request has given, or else compute it. Raises BadRequest."""
+    """Return the digest supplied with a request, or compute it. Raises BadRequest."""
     digest = read_given(fields, FIELD)
-    if digest or "fingerprint" in fields.names:  # only an earlier library starts a workflow with that alone
+    if digest or "fingerprint" in fields.names:  # only older libraries start a workflow with just that field
         return digest
     return payload_digest(gid, calls)
 
 
 def is_left_out(name: str) -> bool:
-    """Return whether the value of a field or a parameter with this name does not count."""
+    """Return whether a field or parameter with this name is excluded from digests."""
     return is_credential_name(name) or _ONE_TIME_NAME.search(name) is not None
 
 
@@ -107,7 +107,7 @@ def _comparable(payload: Payload) -> str:
         return sha256(payload).hexdigest()
     try:
         text = _without_timestamps(parse_without_credentials(payload))
-    except (ValueError, RecursionError):  # not JSON, so nothing says where a credential ends
+    except (ValueError, RecursionError):  # not JSON, so a credential's extent is unknown
         return "" if is_secret_name(payload) else payload
     return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
 
@@ -123,7 +123,7 @@ def _without_credentials(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_timestamps(value: Any) -> str:
-    return _TIMESTAMP.sub(lambda found: f"{found[1]}time", _to_json([value]))
+    return _TIMESTAMP.sub(lambda match: f"{match[1]}time", _to_json([value]))
 
 
 parse_without_credentials: Final = json.JSONDecoder(object_hook=_without_credentials).decode

@@ -1,7 +1,7 @@
 """The payload of a call: text, which is usually JSON, or bytes, such as a protobuf message.
 
-In a request to the coordinator, bytes are written as `{"base64": "CAM="}` in place of the string. A release
-that knows only text rejects that, whereas it would ignore an additional field.
+In requests to the coordinator, bytes are encoded as `{"base64": "CAM="}` instead of a string. A text-only
+release rejects this form, whereas it would silently ignore an extra field.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def write_payload(payload: Payload) -> str | dict[str, str]:
 
 
 def read_payload(value: object, where: str) -> Payload:
-    """Reverse `write_payload`. null is empty text. Raises BadRequest, which calls the value `where`."""
+    """Invert `write_payload`, reading null as "". Raises BadRequest, naming the value `where`."""
     if isinstance(value, str):
         return value
     if not (isinstance(value, dict) and value.keys() == {"base64"}):

@@ -1,8 +1,8 @@
-"""Keeps credentials out of what people read: listings, errors, logs and notices.
+"""Redaction of credentials from human-readable output: listings, errors, logs and notices.
 
-The library, the coordinator and the command all use these rules. A credential may be the user info of a URL,
-a value in its query, or the value of a header. The path of a URL is not secret, and neither is a gRPC
-method, whose only query is the name of a service.
+The library, the coordinator and the CLI share these rules. A credential may be a URL's user info, a query
+value or a header value. URL paths are not secret, and neither are gRPC method URLs, whose query only names a
+service.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ _SECRET_NAME: Final = re.compile(
     r"|(?<!idempotency.)key(?!word)|(\b|_)(creds?|pass|sig)(\b|_)",
     re.I,
 )
-"""Names of credentials. It does not match `author`, `credit` or `passenger`."""
+"""Matches credential names, but not `author`, `credit` or `passenger`."""
 _SECRET_KEY: Final = re.compile(r"(api|access|private|signing|encryption|subscription|master).?key", re.I)
 _SECRET_CHARACTERS_MIN: Final = 4
 """Shorter values would match everywhere."""
 _PUBLIC_NAME: Final = re.compile(r"(\b|_)(?i:id)$|[a-z]I[dD]$|(?i:^(accept|content-|idempotency|trace))")
-"""Names of ids and of standard headers. A refusal may quote their values, and its caller may parse them."""
+"""Matches ids and standard headers, whose values a refusal may quote and its caller may parse."""
 _OTHER_CHARACTERS_MIN: Final = 16
-"""A value with any other name counts as a credential if it is as long as a token, unlike a date or a SKU."""
+"""Under any other name, a value counts as a credential if it is token-length, unlike a date or SKU."""
 
 _USER_INFO: Final = re.compile(r"(?<=://)[^/\s]*@")
 _WORD: Final = re.compile(r'[^\s"<>`]+')
@@ -41,7 +41,7 @@ _to_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def redact(text: str, secrets: Sequence[str] = ()) -> str:
-    """Return `text` with the credentials of all URLs in it masked, and also `secrets`, from `secrets_of`."""
+    """Mask the credentials of all URLs in `text`, and any `secrets` (see `secrets_of`)."""
     for secret in secrets:
         text = text.replace(secret, MASK)
     return _WORD.sub(_redact_word, text) if "?" in text or "@" in text else text
@@ -53,13 +53,13 @@ def is_secret_name(name: str) -> bool:
 
 
 def is_credential_name(name: str) -> bool:
-    """Return whether a name is that of a credential. `key` alone is not: it usually names a row."""
+    """Return whether a name denotes a credential. A bare `key` does not, since it usually names a row."""
     return is_secret_name(name if _SECRET_KEY.search(name) else name.lower().replace("key", ""))
 
 
 def redact_json(text: str) -> str:
-    """Return a JSON value with the credentials of its URLs masked, and the strings in fields that are named
-    like credentials. Other text is masked as by `redact`, or entirely if it has such a name."""
+    """Mask URL credentials in a JSON value, and strings in fields with credential-like names. Invalid JSON is
+    masked as by `redact`, or entirely if it contains such a field name."""
     try:
         return _redact_value(json.loads(text, parse_int=_Number, parse_float=_Number), is_secret=False)
     except (ValueError, RecursionError):
@@ -67,13 +67,13 @@ def redact_json(text: str) -> str:
 
 
 class _Number(str):
-    """A JSON number as it is written. A float would round it."""
+    """A JSON number kept as source text, since a float would round it."""
 
     __slots__ = ()
 
 
 def _redact_value(value: object, *, is_secret: bool) -> str:
-    """Return a parsed value as JSON again."""
+    """Serialize a parsed value as redacted JSON."""
     if isinstance(value, _Number):
         return value
     if isinstance(value, str):
@@ -83,14 +83,14 @@ def _redact_value(value: object, *, is_secret: bool) -> str:
     if isinstance(value, dict):
         fields = []
         for name, each in value.items():
-            shown = _redact_value(each, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
-            fields.append(f"{_to_json(redact(name))}: {shown}")
+            redacted = _redact_value(each, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
+            fields.append(f"{_to_json(redact(name))}: {redacted}")
         return "{" + ", ".join(fields) + "}"
     return _to_json(value)
 
 
 def redact_url(url: str) -> str:
-    """Return a URL with its user info and the values of its query masked."""
+    """Return a URL with its user info and query values masked."""
     base, mark, query = _USER_INFO.sub(f"{MASK}@", url).partition("?")
     if query and method_of(url):
         return url
@@ -114,10 +114,10 @@ def _is_credential(name: str, value: str) -> bool:
     return len(value) >= _OTHER_CHARACTERS_MIN and not _PUBLIC_NAME.search(name)
 
 
-def _redact_word(found: re.Match[str]) -> str:
-    word = found[0].rstrip(_PUNCTUATION)
+def _redact_word(match: re.Match[str]) -> str:
+    word = match[0].rstrip(_PUNCTUATION)
     is_url = "/" in word.partition("?")[0]  # an error page may quote only the path and the query
-    return redact_url(word) + found[0][len(word) :] if is_url else found[0]
+    return redact_url(word) + match[0][len(word) :] if is_url else match[0]
 
 
 def _redact_parameter(parameter: str) -> str:

@@ -1,4 +1,4 @@
-"""The number of this release, which a worker names in its heartbeats (ADR 0070)."""
+"""The release number, which a worker reports in its heartbeats (ADR 0070)."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Builds the answers to the commands of a batch. The field `is` says what kind of answer it is."""
+"""Builders for the responses to batched commands. The `is` field gives the response type."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Json: TypeAlias = dict[str, Any]
 
 
 def claimed(run: Run, function: str, arguments: str, attention: str, hashes: Mapping[str, str]) -> Json:
-    """The worker owns the workflow. The fields of `journal` and those of a trace context complete this."""
+    """Report that the worker owns the workflow. The caller adds the `journal` and trace context fields."""
     return {
         "is": "claimed",
         "claim": run.starts,
@@ -29,7 +29,7 @@ def claimed(run: Run, function: str, arguments: str, attention: str, hashes: Map
 
 
 def journal(run: Run, entries: Sequence[Json], timer_ms: int | None) -> Json:
-    """The fields that give an owner stored entries, and the time until its next timer is due."""
+    """Return the fields that carry stored entries to an owner, and the time until its next timer."""
     fields: Json = {"entries": entries, "length": run.length}
     if timer_ms is not None:
         fields["timer_ms"] = timer_ms
@@ -37,18 +37,18 @@ def journal(run: Run, entries: Sequence[Json], timer_ms: int | None) -> Json:
 
 
 def busy(trouble: str = "", *, needs_attention: bool = False) -> Json:
-    """The workflow goes on elsewhere, or later. `trouble` says why the caller should stop waiting."""
+    """Report that the workflow runs elsewhere or later. `trouble` is a reason to stop waiting."""
     answer: Json = {"is": "busy", "trouble": trouble}
     return {**answer, "needs_attention": True} if needs_attention else answer
 
 
 def taken(arguments: str) -> Json:
-    """The id belongs to a workflow of the same function, whose arguments have another text."""
+    """Report that the id belongs to a workflow with the same function but different argument text."""
     return {"is": "taken", "arguments": arguments}
 
 
 def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool, started_by: str) -> Json:
-    """The workflow has ended. `text` is the result as JSON, or the reason for the rollback."""
+    """Report that the workflow finished. `text` is the JSON result or the rollback reason."""
     answer: Json = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
     if status is Status.FAILED:
         answer["may_be_committed"] = may_be_committed
@@ -56,7 +56,7 @@ def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool
 
 
 def over(status: Status | None = None, *, is_stopped: bool = False, may_be_committed: bool = True) -> Json:
-    """A rollback need not wait for a workflow: it has ended, or is no child."""
+    """Report that a rollback need not wait for a workflow, which has finished or is not a child."""
     answer = {"is": "over", "stopped": is_stopped}
     if status is Status.FAILED and not is_stopped:
         return {**answer, "rolled_back": True, "may_be_committed": may_be_committed}
@@ -64,10 +64,10 @@ def over(status: Status | None = None, *, is_stopped: bool = False, may_be_commi
 
 
 def missing() -> Json:
-    """A rollback need not wait for a workflow, since none with its id was ever created."""
+    """Report that a rollback need not wait for a workflow that was never created."""
     return {**over(), "missing": True}
 
 
 def error(status: int, text: str, *, is_retryable: bool) -> Json:
-    """The command is refused. `status` is as in HTTP."""
+    """Report that the command was rejected. `status` is an HTTP status code."""
     return {"is": "error", "status": status, "error": text, "retry": is_retryable}

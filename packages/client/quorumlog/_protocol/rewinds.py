@@ -1,7 +1,7 @@
-"""Decides what a rewind undoes and what it keeps, as pure functions of a workflow's journal.
+"""Rewind planning: pure functions that determine from a journal what to undo and what to keep.
 
-A rewind takes a workflow back to the position at which its function asked for a step. Everything that it has
-asked for since is undone, and its entries become void. design/workflows.md has the design.
+A rewind returns a workflow to the position at which its function requested a given step. Everything requested
+since is undone, and the corresponding entries are voided. See design/workflows.md.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from typing import Final, NamedTuple
 from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry, kinds
 from .errors import Conflict, NotFound
 
-_OF_A_STEP: Final = ASKED_KINDS | kinds(
+_STEP_KINDS: Final = ASKED_KINDS | kinds(
     "attempt", "undone", "fired", "granted", "unlock", "complete", "child", "request", "ended"
 )
 _REQUESTS: Final = kinds("call", "request")
 _VOID: Final = Entry("void")
 _WITH_EFFECTS: Final = ("step", "transaction", "post")
-_OF_A_WORKFLOW: Final = "workflow"
+_WORKFLOW_ORIGIN: Final = "workflow"
 """The origin of a step that is a method of another workflow, such as `pack.start`."""
 
 
 class Rewound(NamedTuple):
-    """What changes at the end of a rewind."""
+    """The changes to apply when a rewind completes."""
 
     void: str
-    """For the entry `rewound`: the ranges of positions, as JSON."""
+    """The voided position ranges as JSON, for the `rewound` entry."""
     kept: frozenset[str]
     """The ids of the earlier steps."""
     keeps_lock: bool
     deadlines: dict[str, int]
-    """The earlier timers that the owner may have dropped because of a void entry, in Unix time."""
+    """The Unix deadlines of earlier timers that the owner may have dropped because of a voided entry."""
 
 
 def split_void(journal: Sequence[Entry]) -> tuple[list[Entry], list[list[Entry]]]:
-    """Return a journal without its void entries, and the entries that each rewind has made void.
+    """Return a journal without its voided entries, and the entries voided by each rewind.
 
-    Entries of the kind `void` take their places, so that positions stay.
+    Voided entries are replaced with `void` placeholders, so positions are preserved.
     """
     entries, by_rewind = [*journal], []
     for rewound in (entry for entry in journal if entry.kind == "rewound"):
@@ -51,13 +51,13 @@ def split_void(journal: Sequence[Entry]) -> tuple[list[Entry], list[list[Entry]]
 
 
 def without_void(journal: Sequence[Entry]) -> list[Entry]:
-    """Return a journal in which entries of the kind `void` stand for those that rewinds have made void."""
+    """Return a journal with a `void` placeholder for each entry voided by a rewind."""
     return split_void(journal)[0]
 
 
 class Rewind:
     def __init__(self, journal: Sequence[Entry], step: str) -> None:
-        """Plan a rewind to `step`: an id, or a name that only one step has. Raises NotFound and Conflict."""
+        """Plan a rewind to `step`: an id or a unique step name. Raises NotFound or Conflict."""
         self._entries = without_void(journal)
         self._first: dict[str, Entry] = {}
         """The first entry of each step."""
@@ -87,7 +87,7 @@ class Rewind:
         void = [self._entries[position] for position in self._void_positions()]
         for entry in void:
             is_request = entry.kind in _REQUESTS and entry.type != "result"
-            if (is_request and not entry.undo) or entry.origin == _OF_A_WORKFLOW:
+            if (is_request and not entry.undo) or entry.origin == _WORKFLOW_ORIGIN:
                 raise Conflict(
                     f"step {entry.id}, {entry.name}, is a request to another workflow, which would"
                     " take it for a duplicate. Choose a later step, or roll the workflow back"
@@ -100,7 +100,7 @@ class Rewind:
                 raise Conflict(f"it has given up the lock of step {entry.id} since. Choose that step")
 
     def to_undo(self) -> list[Entry]:
-        """Return the later steps that are still to be compensated, in that order."""
+        """Return the later steps that still need compensating, in compensation order."""
         undone = {
             entry.id
             for entry in self._entries
@@ -110,7 +110,7 @@ class Rewind:
         return sorted(due, key=lambda entry: entry.kind not in OUTCOME_KINDS)[::-1]
 
     def without_undo(self) -> list[Entry]:
-        """Return the later steps whose effects stay."""
+        """Return the later steps whose effects will remain."""
         return [
             entry
             for entry in self._later()
@@ -122,7 +122,7 @@ class Rewind:
         return any(entry.kind == "lock" for entry in self._later())
 
     def end(self) -> Rewound:
-        """Return what changes once the later steps are compensated."""
+        """Return the changes to apply once the later steps are compensated."""
         void = [*self._void_positions()]
         may_have_dropped = any(
             entry.kind == "closed" or entry.timer in self._kept
@@ -137,7 +137,7 @@ class Rewind:
         return Rewound(json.dumps(_ranges(void)), self._kept, not self.releases_lock, deadlines)
 
     def _later(self) -> list[Entry]:
-        """Return the last entry of each later step, which is its outcome if it has one, in their order."""
+        """Return the last entry of each later step (its outcome, if it has one), in journal order."""
         last: dict[str, Entry] = {}
         for entry in self._entries:
             if entry.kind in ASKED_KINDS and entry.id not in self._kept:
@@ -148,7 +148,7 @@ class Rewind:
     def _void_positions(self) -> Iterator[int]:
         """Yield the positions of the entries that become void.
 
-        A closure at the step's own position is kept if it was recorded before all later steps: it has led to
+        A `closed` entry at the step's own position is kept if it precedes all later steps, because it led to
         the step.
         """
         is_past = False
@@ -165,13 +165,13 @@ class Rewind:
 
     def _is_void(self, position: int, entry: Entry) -> bool:
         """Return whether an entry becomes void. The winner of `as_finished` depends on later steps."""
-        if position < self.position or entry.kind not in _OF_A_STEP or not entry.id:
+        if position < self.position or entry.kind not in _STEP_KINDS or not entry.id:
             return False
         return entry.id not in self._kept or (entry.kind == "done" and entry.type == "order")
 
 
 def find_step(steps: Iterable[Entry], wanted: str) -> Entry:
-    """Return the step with an id, or else the only one with this name. Raises NotFound and Conflict."""
+    """Return the step with the given id, or else with that unique name. Raises NotFound or Conflict."""
     named = []
     for step in steps:
         if step.id == wanted:
@@ -186,7 +186,7 @@ def find_step(steps: Iterable[Entry], wanted: str) -> Entry:
 
 
 def _ranges(positions: Iterable[int]) -> list[list[int]]:
-    """Return ascending numbers as half-open ranges."""
+    """Collapse ascending positions into half-open ranges."""
     ranges: list[list[int]] = []
     for position in positions:
         if ranges and ranges[-1][1] == position:

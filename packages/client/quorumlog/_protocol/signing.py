@@ -1,15 +1,15 @@
-"""Signs calls to participants, and verifies them. docs/reference/signed-calls.md is the specification.
+"""Signing and verification of calls to participants, as specified in docs/reference/signed-calls.md.
 
-Standard Webhooks signs an id, a timestamp and the body. But what a call means is in its URL: the transaction,
-the branch and the operation are query parameters, and the path selects the work. So the id is made of two
-digests, which the receiver computes again from the request:
+Standard Webhooks signs an id, a timestamp and the body, but a call's meaning is in its URL: the transaction,
+branch and operation are query parameters, and the path selects the work. The id therefore consists of two
+digests, which the receiver recomputes from the request:
 
     call_<digest of the method and all query parameters>_<digest of the path>
 
 The path has its own digest because a proxy may rewrite it. All attempts of a call have the same id.
 
-Whatever acts on a query asks `needs_verification` first. So a service that has a secret in its environment
-cannot skip the verification by mistake.
+All code that acts on a query checks `needs_verification` first, so a service with a secret in its environment
+cannot skip verification by accident.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ MODE_VARIABLE: Final = "QUORUMLOG_SIGNING_MODE"
 PREFIX_VARIABLE: Final = "QUORUMLOG_SIGNING_PATH_PREFIX"
 
 KEY_BYTES_MIN: Final = 24
-"""The minimum of Standard Webhooks. Whoever sees one call can try to guess the key offline."""
+"""The Standard Webhooks minimum. Anyone who captures a call can try to guess the key offline."""
 SECRETS_MAX: Final = 8
 """A rotation needs two. Each adds a signature to every call."""
 
 Secrets: TypeAlias = str | Sequence[str] | None
-"""One or more secrets, as a list or separated by commas or white space. None stands for those in the
-environment variable, if it is set."""
+"""One or more secrets, as a list or separated by commas or whitespace. None means the environment variable,
+if it is set."""
 
 Keys: TypeAlias = tuple[bytes, ...]
 """Decoded secrets. If there are none, calls are neither signed nor verified."""
@@ -47,7 +47,7 @@ logger = logging.getLogger("quorumlog.signing")
 
 
 class VerifiedQuery(dict[str, Any]):
-    """The query parameters of a call that has passed verification. A repeated one has a list of values."""
+    """The query parameters of a verified call. A repeated parameter maps to a list of values."""
 
 
 # Secrets ----------------------------------------------------------------------------------------------------
@@ -55,7 +55,7 @@ class VerifiedQuery(dict[str, Any]):
 
 @lru_cache(maxsize=16)
 def parse_secrets(text: str) -> Keys:
-    """Decode at least one secret, and skip comments. Raises ValueError, whose message quotes no secret."""
+    """Decode one or more secrets, skipping comments. Raises ValueError without quoting any secret."""
     secrets = re.sub(r"#.*|,", " ", text).split()
     if not 1 <= len(secrets) <= SECRETS_MAX:
         raise ValueError(f"it must have 1 to {SECRETS_MAX} secrets, and has {len(secrets)}")
@@ -66,7 +66,7 @@ def parse_secrets(text: str) -> Keys:
 
 
 def configured_keys(secrets: Secrets) -> Keys:
-    """Return the keys of an argument `signing_secret`. Raises ValueError, also for an empty secret."""
+    """Return the keys for a `signing_secret` argument. Raises ValueError if it is invalid or empty."""
     source = "signing_secret"
     if secrets is None:
         source, secrets = SECRET_VARIABLE, os.environ.get(SECRET_VARIABLE)
@@ -92,11 +92,11 @@ def _required_keys(secrets: Secrets) -> Keys:
 def sign_call(method: str, url: str, body: bytes, *, signing_secret: Secrets = None) -> dict[str, str]:
     """Return the headers that sign a call to a participant, for a request that you send yourself.
 
-    They are valid for five minutes, so sign each attempt anew.
+    The signature is valid for five minutes, so sign each attempt separately.
 
     Args:
         method: The HTTP method, such as "POST".
-        url: The URL as it is sent, with all query parameters. Its scheme and host may be left out.
+        url: The URL as it is sent, with all query parameters. The scheme and host are optional.
         body: The body, exactly as it is sent.
         signing_secret: One or more secrets. Defaults to the environment variable QUORUMLOG_SIGNING_SECRET.
 
@@ -109,7 +109,7 @@ def sign_call(method: str, url: str, body: bytes, *, signing_secret: Secrets = N
 def signature_headers(
     keys: Keys, method: str, url: str, params: Mapping[str, str], body: bytes
 ) -> dict[str, str]:
-    """Return the headers that sign a request to `url`, with `params` added to it; none without keys."""
+    """Return the headers that sign a request to `url`, with `params` added, or {} without keys."""
     if not keys:
         return {}
     parts = urlsplit(url)
@@ -129,7 +129,7 @@ def _path_digest(path: str) -> str:
 
 
 def _segments(path: str) -> list[str]:
-    """Split a path. Extra slashes do not count, because frameworks and proxies add and remove them."""
+    """Split a path. Extra slashes are ignored, because frameworks and proxies add and remove them."""
     return [*filter(None, path.split("/"))]
 
 
@@ -152,25 +152,25 @@ def verify_call(
     signing_secret: Secrets = None,
     root_path: str | None = None,
 ) -> Mapping[str, Any]:
-    """Verify the signature of a call, in a request handler that has none of this library's decorators.
+    """Verify the signature of a call, in a request handler that does not use this library's decorators.
 
         query = verify_call(request.method, request.path, request.args, request.headers, request.get_data())
         Barrier.from_query(query).call(connect, work)
 
     Args:
         method: The HTTP method of the request.
-        path: Its percent-decoded path, without the query.
-        query: All its query parameters: your framework's mapping, or the result of `urllib.parse.parse_qs`
+        path: The percent-decoded path, without the query.
+        query: All query parameters: your framework's mapping, or the result of `urllib.parse.parse_qs`
             with `keep_blank_values=True`.
-        headers: Its headers.
-        body: Its body, exactly as it arrived.
+        headers: The request headers.
+        body: The request body, exactly as it arrived.
         signing_secret: One or more secrets. Defaults to the environment variable QUORUMLOG_SIGNING_SECRET.
-        root_path: The application's root path, which its server puts before the path of a direct call; "" if
-            it has none. Defaults to the environment variable QUORUMLOG_SIGNING_PATH_PREFIX.
+        root_path: The application's root path, which its server prepends to the path of a direct call, or ""
+            if there is none. Defaults to the environment variable QUORUMLOG_SIGNING_PATH_PREFIX.
 
     Returns:
         The query, marked as verified. While QUORUMLOG_SIGNING_SECRET is set, `Barrier.from_query` and
-        `xa_branch` accept no other.
+        `xa_branch` accept only verified queries.
 
     Raises:
         NotVerified: The signature is missing, wrong or too old, or this service has no valid secret. Respond
@@ -190,13 +190,13 @@ def verify_call(
 
 
 def with_header_parameters(query: Mapping[str, Any], headers: Mapping[str, str]) -> Mapping[str, Any]:
-    """Return the query with the parameters that a signed call has in a header. This does not verify it."""
-    more = redeliveries.header_parameters(headers)
-    return _as_dict(query) | more if more else query
+    """Return the query plus the parameters that a signed call sends in a header, without verifying it."""
+    extra = redeliveries.header_parameters(headers)
+    return _as_dict(query) | extra if extra else query
 
 
 def reject(query: Mapping[str, Any], reason: str) -> VerifiedQuery:
-    """Raise NotVerified. Only while signing is being turned on, log the reason and let the call pass."""
+    """Raise NotVerified. In warn mode, used while rolling out signing, log the reason and accept the call."""
     if os.environ.get(MODE_VARIABLE, "").strip() != "warn":
         raise NotVerified(reason) from None
     logger.warning("accepted a call only because %s is warn: %s", MODE_VARIABLE, reason)
@@ -221,8 +221,8 @@ def _check_id(
 def _sent_paths(path: str, root_path: str | None, prefix: str) -> Iterator[str]:
     """Yield the paths that a sender may have called, directly or through a proxy that removes `prefix`.
 
-    A root path alone excuses nothing: it also names an application that is mounted beside others, with the
-    same routes.
+    A root path alone is not enough to accept a shorter path, since it may also identify an application
+    mounted alongside others with the same routes.
     """
     yield path
     yield f"{prefix}/{path}"
@@ -241,10 +241,10 @@ def needs_verification(query: Mapping[str, Any], secrets: Secrets = None) -> boo
 
 
 def _pairs(query: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield every parameter of any framework's mapping. In some, `items` skips those that are repeated."""
+    """Yield every parameter of any framework's mapping. In some frameworks, `items` skips repeats."""
     items = getattr(query, "multi_items", None) or getattr(query, "lists", None) or query.items
-    for name, found in items():
-        yield from ((name, value) for value in ([found] if isinstance(found, str) else found))
+    for name, values in items():
+        yield from ((name, value) for value in ([values] if isinstance(values, str) else values))
 
 
 def _as_dict(query: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,11 +1,11 @@
-"""The hashes by which the retry of a workflow's start is recognized (ADR 0048).
+"""Hashes that identify a retried workflow start (ADR 0048).
 
                   for the coordinator and its tombstones    for barriers, without credentials and timestamps
     as written    fingerprint                               payload_digest
     canonical     canonical_hash                            canonical_payload_digest
 
-Two starts are the same if they have a hash in common. A canonical hash is sent only if it differs from the
-other. The field `fingerprint` is unrelated to the argument of that name, which is sent as `fingerprint_hash`.
+Two starts match if they share a hash. A canonical hash is sent only if it differs from the as-written hash.
+The `fingerprint` field is unrelated to the `fingerprint` argument, which is sent as `fingerprint_hash`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from . import fingerprints, payload_digests, redeliveries
 
 NEVER_STARTED: Final = "(never started)"
 CANCELLED_BEFORE_START: Final = "cancelled before its start"
-"""The function and the reason of a workflow that is stored only so that a late start is rejected."""
+"""The function name and reason of a placeholder workflow, stored only to reject a late start."""
 
 CANONICAL_HASH: Final = "canonical_hash"
 CANONICAL_DIGEST: Final = "canonical_payload_digest"
 CANONICAL_PARAMETER: Final = "quorumlog_canonical"
-"""The query parameter with which a call carries the canonical digest."""
+"""The query parameter that carries the canonical digest in a call."""
 FOR_BARRIERS: Final = {
     payload_digests.FIELD: payload_digests.PARAMETER,
     CANONICAL_DIGEST: CANONICAL_PARAMETER,
@@ -32,9 +32,9 @@ FOR_BARRIERS: Final = {
     redeliveries.CAN_LOOK_UP_FIELD: redeliveries.CAN_LOOK_UP_PARAMETER,
     redeliveries.RESTORED_FIELD: redeliveries.RESTORED_PARAMETER,
 }
-"""The fields of a workflow that its claims repeat, and the query parameters that pass them on."""
+"""Maps the workflow fields that claims include to the query parameters that forward them."""
 WITH_FINGERPRINT: Final = "start_with_fingerprint"
-"""An alias of the command and the route `start`, for a start with a fingerprint. Outboxes store it."""
+"""An alias of the `start` command and route, for starts with a fingerprint. Outboxes store it."""
 
 
 def hash_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:

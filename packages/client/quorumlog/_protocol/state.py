@@ -1,4 +1,4 @@
-"""The stored state of a workflow. The names of its fields are also their keys in the store."""
+"""The stored state of a workflow. Field names double as keys in the store."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class Status(StrEnum):
     """The status of a transaction, with DTM's names."""
 
     PREPARED = "prepared"
-    """Begun but undecided: the initiator will submit or abort it."""
+    """Started but undecided: the initiator will submit or abort it."""
     SUBMITTED = "submitted"
-    """The initiator has submitted it, and it is being executed."""
+    """Submitted by the initiator and now executing."""
     ABORTING = "aborting"
-    """It is being rolled back."""
+    """Rolling back."""
     SUCCEED = "succeed"
     FAILED = "failed"
 
@@ -34,71 +34,71 @@ class Run(NamedTuple):
     """The state of an unfinished workflow (`machine.py`)."""
 
     process: str
-    """The worker that owns it; "" if none does."""
+    """The worker that owns the workflow, or ""."""
     starts: int = 1
-    """How many workers have owned it, this one included. This is the owner's claim."""
+    """The number of owners so far, including the current one. Serves as the owner's claim number."""
     tried: tuple[str, ...] = ()
-    """Workers that cannot resume it, because of nondeterminism or a bug in their code."""
+    """Workers that cannot resume the workflow because of nondeterminism or a bug in their code."""
     is_stopped: bool = False
-    """Whether it waits for an operator."""
+    """Whether the workflow is waiting for an operator."""
     queue: str = ""
-    """The function, if it has limits."""
+    """The function name, if the function has limits."""
     at_once: int = 0
-    """How many workflows of this function may run; 0 for any number."""
+    """The function's concurrency limit, or 0 for unlimited."""
     per_minute: int = 0
-    """How many may begin in a minute; 0 for any number."""
+    """The function's limit on starts per minute, or 0 for unlimited."""
     due: int = 0
-    """If a schedule has begun it: for which time, in Unix time."""
+    """The scheduled Unix time, if a schedule started the workflow."""
     parent: str = ""
-    """The workflow that waits for it."""
+    """The workflow that is waiting for this one."""
     function: str = ""
-    """The name of its function; it may be "" without a journal."""
+    """The function name. May be "" if there is no journal."""
     is_flagged: bool = False
-    """Whether the coordinator has found that it would wait forever (`coordinator.workflows.watchdog`)."""
+    """Whether `coordinator.workflows.watchdog` found that the workflow would wait forever."""
     is_unread: bool = False
-    """Whether the coordinator has added something that the owner may not know yet."""
+    """Whether the coordinator added entries that the owner may not have seen yet."""
     holds: tuple[str, ...] = ()
-    """What it must wait for because it was restored from a backup (`holds.py`)."""
+    """The holds imposed by a restore from a backup (`holds.py`)."""
     has_journal: bool = False
     """False only in a stored state that `coordinator.migrations.journals` has not converted yet."""
     length: int = 0
     """The number of entries in the journal."""
     size: int = 0
-    """About how many bytes the entries of workers have."""
+    """The approximate size of the workers' entries in bytes."""
     appended: int = 0
     """The number of the owner's last request."""
     is_aborting: bool = False
     timers: Mapping[str, int] = MappingProxyType({})
-    """The timers that have not fired, with their deadlines by `coordinator.clocks.clock`."""
+    """The timers that have not fired, with their deadlines on `coordinator.clocks.clock`."""
     expiries: int = 0
-    """How many owners' leases have expired since it last made progress."""
+    """The number of owner leases that have expired since the workflow last made progress."""
     events: int = 0
-    """The events and messages in the journal."""
+    """The number of events and messages in the journal."""
     event_bytes: int = 0
     messages: int = 0
     """The number of the last message."""
     is_suspended: bool = False
-    """Whether it only waits, so that no worker should take it until its wait is over."""
+    """Whether the workflow is only waiting, so no worker should claim it until the wait ends."""
     children: tuple[str, ...] = ()
-    """While it is suspended: the workflows whose end wakes it."""
+    """The workflows whose completion wakes this one while it is suspended."""
     keeps_slot: bool = False
-    """Whether it has a slot without an owner: it is suspended, continues as new, or halted with a lock."""
+    """Whether it keeps a slot while unowned: when suspended, continuing as new, or halted with a lock."""
     locks: tuple[str, ...] = ()
-    """The keys for which it has tickets (`locks.py`)."""
+    """The keys for which the workflow has tickets (`locks.py`)."""
     lock_wait: str = ""
-    """The id of the step that waits for these keys; "" once it has them."""
+    """The id of the step waiting for those keys, or "" once the lock is granted."""
     generation: int = 0
-    """How often it has continued as new."""
+    """The number of times the workflow has continued as new."""
     first: int = 0
-    """The number of entries that this has dropped. They still count in the keys of the journal."""
+    """The number of entries dropped by continuing as new. They still count in the journal's keys."""
     rewinds_to: str = ""
-    """The step from which an operator has asked to run it again, until the later steps are compensated."""
+    """The step that an operator is rewinding to. Cleared once the later steps are compensated."""
     format: int = 0
-    """The highest format of its journal's entries, or 0. No worker that announces a lower one gets it."""
+    """The highest entry format in the journal, or 0. Workers that announce a lower format cannot claim it."""
     awaited: Mapping[str, str] = MappingProxyType({})
-    """The workflows that it waits for, each with the id of the step that ends with it, or with ""."""
+    """Maps each awaited workflow to the id of the step that its outcome completes, or to ""."""
     is_irreversible: bool = False
-    """Whether it is past its point of no return."""
+    """Whether the workflow is past its point of no return."""
 
     def with_holds(self, *holds: str) -> Run:
         return self._replace(holds=tuple(dict.fromkeys((*self.holds, *holds))))

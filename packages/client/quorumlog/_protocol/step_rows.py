@@ -1,9 +1,9 @@
-"""The barrier rows of a workflow's steps: how a row names its step, and how a barrier lists them.
+"""Labelling and listing of the barrier rows for a workflow's steps.
 
-A row is found by the position of its step. After a restore, the workflow may have another step there: a
-deploy has added one, or it takes another path. So a row also has a *tag*, a hash of its step's name and data.
-Asked to list the rows from before the restore, a barrier refuses the call with that list, and does nothing
-else. The worker decides what follows (`workflows/execution/lost_steps.py`).
+A row is keyed by its step's position. After a restore, a different step may occupy that position, because a
+deploy added one or the workflow took another path. Each row therefore also has a *tag*, a hash of the step's
+name and data. When asked to list the rows from before the restore, a barrier does nothing but refuse the call
+with that list. The worker decides what to do next (`workflows/execution/lost_steps.py`).
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ STEP_PARAMETER: Final = "quorumlog_step"
 """The label of the step that makes a call: its tag, a colon, and a short name for operators."""
 LIST_PARAMETER: Final = "quorumlog_list_before"
 LIST_FIELD: Final = "list_before_unix_s"
-"""List the rows that are older than this Unix time. If there are none, the call proceeds."""
+"""Requests a list of the rows older than this Unix time. If there are none, the call proceeds."""
 ONLY_LIST_PARAMETER: Final = "quorumlog_only_list"
-"""1 if it must not proceed even then."""
+"""1 if the call must not proceed even when there are no such rows."""
 
 ROWS_MAX: Final = 500
-"""A list has the rows of the call's own step, then the newest of its generation, then those of later ones."""
+"""The maximum list length. Priority: the calling step, its generation's newest rows, later generations."""
 
 _TAG_CHARACTERS: Final = 8
 _LABEL: Final = re.compile(r"([0-9a-f]{8})(?::([\w.-]{0,24}))?", re.ASCII)
@@ -31,7 +31,7 @@ _GENERATION: Final = re.compile(r"g\d+-|")
 
 
 class StepRow(NamedTuple):
-    """What a barrier has recorded of one step."""
+    """A barrier's record of one step."""
 
     state: str
     """Either "done", "refused" or "undone"."""
@@ -42,7 +42,7 @@ class StepRow(NamedTuple):
 
 
 def label_of(kind: str, name: str, digest: str) -> str:
-    """Return the label of a step. Rows keep it for months, so the rule is fixed."""
+    """Return the label of a step. Rows keep it for months, so the algorithm must not change."""
     tag = sha256(f"{kind} {name} {digest}".encode(errors="replace")).hexdigest()[:_TAG_CHARACTERS]
     short_name = re.sub(r"[^\w.-]", "", name.rstrip("/").rpartition("/")[2], flags=re.ASCII)
     return f"{tag}:{short_name[:24]}"
@@ -55,24 +55,24 @@ def check_label(label: str) -> str:
 
 
 def labelled(trans_type: str, label: str, room: int) -> str:
-    """Return the first `room` characters of the column `trans_type`. The tag is whole, or left out."""
+    """Return the `trans_type` column value, cut to `room` characters. The tag is never partially included."""
     before_tag = room - _TAG_CHARACTERS - 1
     return (f"{trans_type[:before_tag]}:{label}" if label and before_tag >= 0 else trans_type)[:room]
 
 
 def label_in(column: str) -> tuple[str, str]:
-    """Return the tag and the name in the column `trans_type`; "" for what it lacks."""
-    found = _LABEL.match(column.partition(":")[2])
-    return (found[1], found[2] or "") if found else ("", "")
+    """Return the tag and name in a `trans_type` column, with "" for a missing part."""
+    match = _LABEL.match(column.partition(":")[2])
+    return (match[1], match[2] or "") if match else ("", "")
 
 
 def generation_prefix(branch_id: str) -> str:
-    """Return how the ids begin that a workflow uses until it next continues as new; "" in its first run."""
-    return found[0] if (found := _GENERATION.match(branch_id)) else ""
+    """Return the id prefix that a workflow uses until it next continues as new, or "" in its first run."""
+    return match[0] if (match := _GENERATION.match(branch_id)) else ""
 
 
 def generation_of(branch_id: str) -> int:
-    """Return how often the workflow had continued as new before this step."""
+    """Return how many times the workflow had continued as new before this step."""
     return int(generation_prefix(branch_id).strip("g-") or 0)
 
 

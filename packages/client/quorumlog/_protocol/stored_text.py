@@ -1,4 +1,4 @@
-"""The text of a stored value: its JSON, and perhaps a second line with corrections (`values/stored.py`)."""
+"""The text of a stored value: its JSON, optionally followed by a line of corrections (`values/stored.py`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def split_stored(text: str) -> tuple[str, list[Any]]:
     """Return the JSON of a stored value, and its corrections."""
     first, _, second = text.partition("\n")
     if first and second.startswith("[[["):
-        with suppress(ValueError):  # JSON of several lines, from an operator
+        with suppress(ValueError):  # multi-line JSON from an operator
             json.loads(first)
             return first, json.loads(second)
     return text, []

@@ -1,4 +1,4 @@
-"""Parses untrusted JSON. Every kind of invalid input raises ValueError."""
+"""A parser for untrusted JSON. All invalid input raises ValueError."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ import re
 from typing import Any, Final, NoReturn
 
 
-def _refuse_constant(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
 
 
-_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
+_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
 _UNPAIRED_SURROGATE: Final = re.compile(
     r"\\ud(?:[89ab]..(?!\\ud[c-f])|(?<!\\ud[89ab]..\\ud)[c-f])", re.IGNORECASE
 )
-"""An escaped high surrogate that no low one follows, or a low one that no high one precedes."""
+"""Matches an escaped high or low surrogate that is missing its other half."""
 
 
 def parse(text: str) -> Any:
-    """Return the value of a JSON text. Raises ValueError, also for NaN, numbers with thousands of digits,
-    values that are nested too deeply, and unpaired surrogates."""
+    """Parse JSON. Raises ValueError for malformed input, NaN, numbers with thousands of digits, excessive
+    nesting and unpaired surrogates."""
     try:
         value = _DECODER.decode(text.removeprefix("\ufeff"))
     except RecursionError:

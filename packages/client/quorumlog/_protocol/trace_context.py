@@ -1,7 +1,7 @@
-"""W3C Trace Context: the headers `traceparent` and `tracestate`, which name a span of a distributed trace.
+"""W3C Trace Context: the `traceparent` and `tracestate` headers, which identify a span in a trace.
 
-The coordinator and the library store and forward them. Tracing must never fail a request, so whatever is
-invalid is ignored.
+The coordinator and the library store and forward them. Tracing must never fail a request, so invalid values
+are ignored.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ TRACESTATE: Final = "tracestate"
 
 STATE_MEMBERS_MAX: Final = 32
 STATE_CHARACTERS_MAX: Final = 512
-"""What the standard asks everybody to propagate. A longer `tracestate` is truncated."""
+"""The length that the standard asks vendors to propagate. A longer `tracestate` is truncated."""
 LONG_MEMBER_CHARACTERS: Final = 128
 """Longer members are the first to be dropped."""
 
@@ -30,7 +30,7 @@ _SPACE: Final = " \t"
 
 
 class TraceContext(NamedTuple):
-    """The values of the two headers. `read_trace` returns only valid ones, of version 00."""
+    """The values of the two headers. `read_trace` returns only valid version 00 contexts."""
 
     traceparent: str
     tracestate: str = ""
@@ -41,19 +41,19 @@ class TraceContext(NamedTuple):
 
 
 def read_trace(carrier: Mapping[str, object]) -> TraceContext | None:
-    """Return the context in headers with lower-case names, or in a JSON object; None without a valid one."""
+    """Return the context from lowercase headers or a JSON object, or None if it is missing or invalid."""
     parent = carrier.get(TRACEPARENT)
-    found = _PARENT.fullmatch(parent.strip(_SPACE)) if isinstance(parent, str) else None
-    if found is None or (found["version"] == "00" and found["extension"]):
+    match = _PARENT.fullmatch(parent.strip(_SPACE)) if isinstance(parent, str) else None
+    if match is None or (match["version"] == "00" and match["extension"]):
         return None
-    flags, state = int(found["flags"], 16) & _KNOWN_FLAGS, carrier.get(TRACESTATE)
+    flags, state = int(match["flags"], 16) & _KNOWN_FLAGS, carrier.get(TRACESTATE)
     return TraceContext(
-        f"00-{found['ids']}-{flags:02x}", _read_state(state) if isinstance(state, str) else ""
+        f"00-{match['ids']}-{flags:02x}", _read_state(state) if isinstance(state, str) else ""
     )
 
 
 def _read_state(text: str) -> str:
-    """Return a `tracestate` within its limits; "" if it is invalid."""
+    """Return `tracestate` truncated to the limits, or "" if it is invalid."""
     members = [member for part in text.split(",") if (member := part.strip(_SPACE))]
     keys = {member.partition("=")[0] for member in members}
     if not len(keys) == len(members) <= STATE_MEMBERS_MAX or not all(map(_MEMBER.fullmatch, members)):
@@ -72,7 +72,7 @@ def trace_fields(trace: TraceContext | None) -> dict[str, str]:
 
 
 def with_trace(headers: Mapping[str, str], trace: TraceContext | None) -> Mapping[str, str]:
-    """Return `headers` with a context, unless the user has set one of its headers there."""
+    """Return `headers` plus the trace context, unless the user already set either trace header."""
     if trace is None or any(name.lower() in (TRACEPARENT, TRACESTATE) for name in headers):
         return headers
     return {**headers, **trace_fields(trace)}

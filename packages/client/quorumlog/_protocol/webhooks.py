@@ -1,7 +1,7 @@
-"""The signatures of Standard Webhooks (version 1.0.0), for calls to participants and notices to operators.
+"""Standard Webhooks 1.0.0 signatures for calls to participants and notices to operators.
 
-A signature is the HMAC-SHA256 of `ID.TIMESTAMP.BODY`. A message has one for each key of its sender, and is
-valid if its receiver has any of these keys. So keys can be rotated without an outage.
+A signature is the HMAC-SHA256 of `ID.TIMESTAMP.BODY`. A message carries one signature per sender key and is
+valid if the receiver has any of those keys, so keys can be rotated without an outage.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from typing import Final
 from ..errors import NotVerified
 
 TOLERANCE_S: Final = 300
-"""How far a timestamp may be from the receiver's clock, as in the official libraries."""
+"""The maximum skew between a timestamp and the receiver's clock, as in the official libraries."""
 
-_SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - how each secret begins
+_SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - only the prefix
 _HEADERS: Final = ("webhook-id", "webhook-timestamp", "webhook-signature")
 _TIMESTAMP: Final = re.compile(r"[0-9]{1,18}")
 
 
 def key_of(secret: str) -> bytes:
-    """Decode a secret. Raises ValueError, whose message does not quote it."""
+    """Decode a secret. Raises ValueError without quoting the secret."""
     try:
         return b64decode(secret.removeprefix(_SECRET_PREFIX), validate=True)
     except ValueError:
@@ -31,7 +31,7 @@ def key_of(secret: str) -> bytes:
 
 
 def sign(keys: Sequence[bytes], message_id: str, body: bytes, unix_s: float) -> dict[str, str]:
-    """Return the headers of one attempt to send a message. Without keys, there is no signature among them."""
+    """Return the headers for one delivery attempt. The signature is omitted if there are no keys."""
     timestamp = str(int(unix_s))
     headers = {"webhook-id": message_id, "webhook-timestamp": timestamp}
     if keys:
@@ -40,9 +40,9 @@ def sign(keys: Sequence[bytes], message_id: str, body: bytes, unix_s: float) -> 
 
 
 def verify(keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, unix_s: float) -> str:
-    """Return the id of a message that one of `keys` has signed recently. Raises NotVerified."""
-    found = {name.lower(): value for name, value in headers.items()}
-    message_id, timestamp, signatures = (found.get(name, "") for name in _HEADERS)
+    """Return the id of a message recently signed with one of `keys`. Raises NotVerified."""
+    lowercased = {name.lower(): value for name, value in headers.items()}
+    message_id, timestamp, signatures = (lowercased.get(name, "") for name in _HEADERS)
     if not signatures:
         raise NotVerified(
             "the call is not signed: its sender has no signing secret, or a proxy has removed the header"

@@ -1,5 +1,5 @@
-"""Reads what people type and save, and escapes what they are shown. The server uses this, too.
+"""Parsing of user-supplied text and files, and escaping of displayed text. Also used by the server.
 
-The same request comes with other bytes from an editor on Windows, a spreadsheet or a web page. These modules
-undo such differences for everything but keys and values, which stay exactly as they are.
+The same input has different bytes depending on whether it came from a Windows editor, a spreadsheet or a web
+page. These modules normalize such differences in everything except keys and values.
 """

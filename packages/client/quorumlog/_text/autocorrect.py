@@ -1,10 +1,9 @@
-"""Detects the typographic dashes, quotes and spaces that autocorrection and web pages substitute for ASCII
-ones.
+"""Detection of typographic dashes, quotes and spaces introduced by autocorrection and web pages.
 
 Word processors, chat programs and phones turn `--prefix` into `—prefix`, and `"old"` into `“old”`. Text
-copied from a page has no-break spaces, which separate nothing in a shell. All these could be part of a key or
-a value. Taken as such, they silently change the meaning of a request: `del user/ —prefix` would delete every
-key from "user/" up to "—prefix".
+copied from a page contains no-break spaces, which a shell does not split on. All of these are valid in a key
+or value, so they can silently change a request: `del user/ —prefix` would delete every key from "user/" up to
+"—prefix".
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ _QUOTED: Final = rf"[{_QUOTE}]+([^{_QUOTE}]*)"
 def option_meant(argument: str) -> str | None:
     """Return the option that `argument` was before autocorrection changed its dashes or spaces, if any.
 
-    `argument` does not begin with a hyphen.
+    `argument` must not start with a hyphen.
     """
-    if argument.isascii():  # which saves most commands the time to compile the patterns
+    if argument.isascii():  # spares most commands the cost of compiling the patterns
         return None
-    found = re.fullmatch(_OPTION, argument, re.DOTALL)
-    if found is not None:
-        dashes = "-" if len(found["name"]) == 1 else "--"
-        return f"{dashes}{found['name']}{found['value'] or ''}"
+    match = re.fullmatch(_OPTION, argument, re.DOTALL)
+    if match is not None:
+        dashes = "-" if len(match["name"]) == 1 else "--"
+        return f"{dashes}{match['name']}{match['value'] or ''}"
     plain = re.sub(_GLUED_OPTION, " ", argument)
     return plain if plain != argument else None
 
 
 def quoted_meant(text: str) -> str | None:
-    """Return the first words of `text` in straight quotes if it begins with a typographic one, else None."""
-    found = None if text.isascii() else re.match(_QUOTED, text)
-    return found and f'"{found[1]}"'
+    """If `text` starts with a typographic quote, return the quoted part in straight quotes, else None."""
+    match = None if text.isascii() else re.match(_QUOTED, text)
+    return match and f'"{match[1]}"'

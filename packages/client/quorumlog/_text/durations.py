@@ -1,4 +1,4 @@
-"""Reads durations: 90s, 1h30m, 2.5 s, 10 min."""
+"""Parsing of durations such as 90s, 1h30m, 2.5 s and 10 min."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _PART: Final = rf"{_NUMBER}\s*(ns|us|\u00b5s|ms|sec|s|min|m|h|d)(?![a-z])\s*"
 
 
 def duration_s(text: str, *, plain_s: float | None = None) -> float:
-    """Return the seconds of a duration, in upper or lower case. Raises ValueError with one line for the user.
+    """Parse a duration into seconds, ignoring case. Raises ValueError with a one-line message.
 
-    `plain_s`: what 1 without a unit stands for; None if a unit is necessary for all but 0.
+    `plain_s` is the unit, in seconds, of a bare number. If it is None, only 0 may omit the unit.
     """
     words = plain(text).lower()
     number = re.fullmatch(_NUMBER, words)

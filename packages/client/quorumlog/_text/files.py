@@ -1,6 +1,6 @@
-"""Reads text files as people save them: with a byte-order mark, in UTF-16, or with a comma too many.
+"""Tolerant reading of text files, which may have a byte-order mark, UTF-16 or trailing commas.
 
-The encoding is chosen as for JSON: UTF-8, unless the first bytes are a byte-order mark or have zeros.
+The encoding is detected as for JSON: UTF-8, unless the file starts with a byte-order mark or zero bytes.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ def decoded(data: bytes, errors: str = "strict") -> str:
 
 
 def decoded_pieces(file: BinaryIO) -> Iterator[str]:
-    """Yield the text of a file of any size. Raises NotText, OSError.
+    """Yield the text of a file of any size. Raises NotText or OSError.
 
-    Invalid UTF-8 becomes surrogates, so that the caller can name the line.
+    Invalid UTF-8 becomes surrogates, so that the caller can report the line number.
     """
     head = file.read(4)
     pieces = chain([head], iter(partial(file.read, PIECE_BYTES), b""))
@@ -53,14 +53,14 @@ def decoded_pieces(file: BinaryIO) -> Iterator[str]:
 
 
 def decoded_lines(file: BinaryIO, characters_max: int) -> Iterator[str]:
-    """Yield the lines of a file, with their line ends. An overlong line is cut, and is the last."""
+    """Yield the lines of a file, with line endings. An overlong line is truncated and ends the iteration."""
     parts: list[str] = []
     for piece in decoded_pieces(file):
-        *ends, rest = piece.split("\n")
+        *ends, partial_line = piece.split("\n")
         for end in ends:
             yield "".join((*parts, end, "\n"))
             parts.clear()
-        parts.append(rest)
+        parts.append(partial_line)
         if sum(map(len, parts)) > characters_max:
             break
     if any(parts):
@@ -78,12 +78,12 @@ def _invalid(error: UnicodeDecodeError) -> str:
 
 
 def parse(parser: Callable[[str], T], text: str) -> T:
-    """Return what `parser` reads in JSON or TOML. If it refuses `text`, try without no-break spaces between
-    words, and without commas before a closing bracket. Raises ValueError as `parser` does."""
+    """Parse JSON or TOML with `parser`. If that fails, retry without no-break spaces between tokens and
+    without trailing commas. Propagates the parser's ValueError."""
     try:
         return parser(text)
     except ValueError:
-        tidy = _TOLERATED.sub(lambda found: found[1] or " ", text)
+        tidy = _TOLERATED.sub(lambda match: match[1] or " ", text)
         if tidy == text:
             raise
     return parser(tidy)

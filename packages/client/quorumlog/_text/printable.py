@@ -1,9 +1,8 @@
 r"""Escapes untrusted text for terminals, logs and web pages.
 
-Keys, values, names of members and files, and messages can come from anybody. An escape sequence in one could
-clear a terminal or hide a line, a line break could forge a log entry, and some characters reverse the
-direction of text. So whatever people read passes through here, which shows such characters as "\x1b" or
-"\u202e".
+Keys, values, member names, file names and messages are untrusted. An escape sequence could clear a terminal
+or hide a line, a line break could forge a log entry, and some characters reverse the text direction. All
+human-readable output therefore goes through this module, which shows such characters as "\x1b" or "\u202e".
 """
 
 from __future__ import annotations
@@ -34,14 +33,13 @@ def printable_lines(text: str) -> str:
 
 
 def printable_json(line: str) -> str:
-    """Like `printable`, for a line of JSON: the escapes are JSON's, so its meaning stays the same."""
+    """Like `printable`, but use JSON escapes so that a line of JSON keeps its meaning."""
     is_safe = "\x7f" not in line if line.isascii() else line.isprintable()  # JSON escapes the other controls
     return line if is_safe else re.sub(_IN_A_LINE, lambda match: f"\\u{ord(match[0]):04x}", line)
 
 
 def abbreviated(data: bytes, bytes_max: int) -> str:
-    """Return the beginning of a key or a value as one printable line. "..." marks a cut, which is never
-    inside a character."""
+    """Return a key or value as one printable line, truncated with "..." at a character boundary."""
     is_whole = len(data) <= bytes_max
     text, _ = codecs.utf_8_decode(data[:bytes_max], "surrogateescape", is_whole)
     return printable(text) if is_whole else f"{printable(text)}..."

@@ -1,4 +1,4 @@
-"""Reads times: 2026-01-31, 2026-01-31T18:30:00Z, or 2026-01-31 18.30, as much of Europe writes it."""
+"""Parsing of times such as 2026-01-31, 2026-01-31T18:30:00Z and the European 2026-01-31 18.30."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from quorumlog._text.words import plain
 
 _CLOCK: Final = re.compile(r"(?<=[T ])([0-9]{1,2})[:.]([0-9]{2})(?:[:.]([0-9]{2}))?")
 _PART_OF_AN_HOUR: Final = re.compile(r"[T ][0-9]{1,2}[.,]")
-"""ISO 8601 has 18.5 for half past six, and Python takes that for half a second past six."""
+"""In ISO 8601, 18.5 means half past six, but Python reads it as half a second past six."""
 
 
 def time(text: str) -> datetime:
-    """Return the time, with a zone if it has one. Raises ValueError."""
+    """Parse a time, with its time zone if one is given. Raises ValueError."""
     words = plain(text).upper()
-    words = _CLOCK.sub(lambda found: f"{found[1]:0>2}:{found[2]}:{found[3] or '00'}", words, count=1)
+    words = _CLOCK.sub(lambda match: f"{match[1]:0>2}:{match[2]}:{match[3] or '00'}", words, count=1)
     if _PART_OF_AN_HOUR.search(words):
         raise ValueError(f"{text!r} has a part of an hour: write minutes")
     return datetime.fromisoformat(words)

@@ -1,6 +1,6 @@
 """Suggests the closest name for a mistyped one.
 
-The guess is only shown: carrying it out could delete what nobody wanted to delete.
+The guess is only displayed, never acted on, since a wrong guess could delete data.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ _LIKENESS_MIN: Final = 0.65
 
 
 def did_you_mean(word: str, words: Collection[str]) -> str:
-    """Return ": did you mean ...?" with the nearest of `words`, or "" if none is near."""
+    """Return ": did you mean ...?" with the closest of `words`, or "" if none is close."""
     import difflib  # imported late: it takes 5 ms, and only a typo needs it
 
     plain = word.lower()
-    begun = [other for other in words if len(plain) > 1 and other.startswith(plain)]
-    found = begun if len(begun) == 1 else difflib.get_close_matches(plain, words, n=1, cutoff=_LIKENESS_MIN)
-    return f": did you mean '{found[0]}'?" if found else ""
+    starts = [other for other in words if len(plain) > 1 and other.startswith(plain)]
+    best = starts if len(starts) == 1 else difflib.get_close_matches(plain, words, n=1, cutoff=_LIKENESS_MIN)
+    return f": did you mean '{best[0]}'?" if best else ""

@@ -1,8 +1,8 @@
 """One interface to all supported database drivers, so that barriers, XA and the outbox are written once.
 
-A participant's work gets the handle that is usual for its driver: a cursor with the DB-API and Django, a
+A participant's work receives its driver's usual handle: a cursor with the DB-API and Django, a
 connection or session with SQLAlchemy, and a connection with asyncpg. docs/reference/database-support.md has
-the rules. Begin with the interface in `base.py`. `sources.py` imports a driver's adapter on first use.
+the rules. Start with the interface in `base.py`. `sources.py` imports a driver's adapter on first use.
 """
 
 from .base import Database, Work, WrongUse

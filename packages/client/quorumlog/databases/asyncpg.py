@@ -15,7 +15,7 @@ from .open_work import TRANSACTION_OPEN, refuse_writes
 
 
 class Asyncpg(Borrowed):
-    """An asyncpg connection. The work gets the connection itself."""
+    """An asyncpg connection. The work receives the connection itself."""
 
     is_asynchronous = True
     is_postgres = True
@@ -23,7 +23,7 @@ class Asyncpg(Borrowed):
     def __init__(self, connection: Any) -> None:
         self._attach(connection)
         self._transaction: Any = None
-        """The transaction, if this adapter has begun it. Through it, those of the work become savepoints."""
+        """The transaction, if this adapter began it. It turns the work's own transactions into savepoints."""
 
     def _attach(self, connection: Any) -> None:
         self.handle = self._driver_connection = connection
@@ -60,7 +60,7 @@ class Asyncpg(Borrowed):
 
     async def _execute(self, sql: str, values: Values) -> int:
         status = await self._call(self.handle.execute, sql, values)
-        count = status.rpartition(" ")[2]  # of "UPDATE 1"
+        count = status.rpartition(" ")[2]  # e.g. "UPDATE 1"
         return int(count) if count.isdecimal() else 0
 
     async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:

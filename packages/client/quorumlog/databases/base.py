@@ -1,4 +1,4 @@
-"""The interface that the adapter of each driver implements."""
+"""The interface that every driver adapter implements."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ Result = TypeVar("Result")
 Values: TypeAlias = Sequence[str | int]
 
 Work: TypeAlias = Callable[[Any], Any]
-"""A function that gets a cursor, connection or session in an open transaction, and returns a JSON value. It
+"""A function that takes a cursor, connection or session in an open transaction and returns a JSON value. It
 must neither commit nor roll back. After a conflict with another transaction, it is rolled back and
 retried."""
 
 LOCK_TIMEOUT_S: Final = 5
-"""How long a statement waits for a lock. Two distributed transactions can deadlock across databases, where no
-database detects it. And a service whose threads all wait could not receive the decisions that free them."""
+"""How long a statement waits for a lock. Distributed transactions can deadlock across databases undetected,
+and a service whose threads are all blocked cannot receive the decisions that would unblock them."""
 
 _MYSQL_LOCK_TIMEOUTS_S: Final = {"innodb_lock_wait_timeout": (50,), "lock_wait_timeout": (31_536_000, 86_400)}
-"""The variables for row locks and for metadata locks, each with its defaults in MySQL and MariaDB."""
+"""The row lock and metadata lock timeout variables, with their defaults in MySQL and MariaDB."""
 
 _STATEMENT_TIMEOUT_S: Final = (
     "NULLIF(EXTRACT(EPOCH FROM CAST(current_setting('statement_timeout') AS interval)), 0)"
@@ -37,7 +37,7 @@ SEND_WARNINGS: Final = (
     "CASE WHEN current_setting('client_min_messages') = 'error'"
     " THEN set_config('client_min_messages', 'warning', true) END"
 )
-"""An expression that makes PostgreSQL send warnings until the transaction has ended, for replication.py."""
+"""An expression that makes PostgreSQL send warnings until the transaction ends, for replication.py."""
 
 _MARKERS: Final = {
     "qmark": "?",
@@ -47,7 +47,7 @@ _MARKERS: Final = {
     "pyformat": "%(p{})s",
     "numeric_dollar": "${}",
 }
-"""The marker of a numbered parameter, for each `paramstyle` of the DB-API, and for asyncpg."""
+"""The parameter placeholder for each DB-API `paramstyle`, and for asyncpg."""
 
 logger = logging.getLogger("quorumlog.client")
 
@@ -57,7 +57,7 @@ class Database(ABC):
 
     is_asynchronous: ClassVar[bool] = False
     is_thread_local: ClassVar[bool] = False
-    """Whether this is a proxy behind which each thread has its own connection."""
+    """Whether this is a proxy for a per-thread connection."""
     is_mysql: bool = False
     is_sqlite: bool = False
     is_postgres: bool = False
@@ -65,13 +65,13 @@ class Database(ABC):
     disconnects: bool = False
     """Whether the connection is closed after use, or by `disconnect`. Otherwise it may return to a pool."""
     handle: Any = None
-    """The cursor, connection or session that the work gets. Each transaction may have another one."""
+    """The cursor, connection or session passed to the work. It may change between transactions."""
     reopen: Callable[[], Awaitable[Any]] | None = None
-    """Gives the connection back to its source, and returns a new one. None if it was passed open."""
+    """Releases the connection and opens a new one. None if the caller passed an open connection."""
     source: object = None
-    """Where the connection came from. Equal sources lead to the same database. None if it was passed open."""
+    """The connection's source, or None if it was passed open. Equal sources mean the same database."""
     only_reads: bool = False
-    """Whether the next transactions only read, so that `begin` does not wait for SQLite's write lock."""
+    """Whether the next transactions are read-only, so `begin` does not wait for SQLite's write lock."""
     has_changed_rows: bool = False
     """Whether `execute` has changed a row since `transact` began its transaction."""
     has_begun_work: bool = False
@@ -79,24 +79,24 @@ class Database(ABC):
     semi_sync_role: str | None = None
     """On MySQL, `semi_sync.ROLE` as of the first `ask_primary`; None before that."""
     deadline_s: float | None = None
-    """How long the caller lets a transaction take, if a wait for a lock must end well before that."""
+    """The caller's time limit for a transaction, if lock waits must end well before it."""
     _replaced_timeouts_s: Mapping[str, int] = {}
-    """The variables of MySQL that `limit_lock_waits` has set, with their former values."""
+    """The MySQL variables that `limit_lock_waits` changed, with their previous values."""
 
     @property
     @abstractmethod
     def driver_connection(self) -> Any:
-        """The driver's own connection, on which the current transaction runs."""
+        """The underlying driver connection that runs the current transaction."""
 
     @abstractmethod
     async def begin(self) -> None:
-        """Begin a transaction. Raises WrongUse under autocommit, or if the caller has work open."""
+        """Begin a transaction. Raises WrongUse under autocommit, or if the caller has uncommitted work."""
 
     async def restart(self) -> None:
-        """End the transaction, which has only read, and begin a new one.
+        """End the transaction, which must not have written, and begin a new one.
 
-        MySQL gives a transaction a snapshot as of its first read. MariaDB then refuses to update a row that
-        has changed since, which a busy row nearly always has.
+        MySQL takes a transaction's snapshot at its first read. MariaDB then rejects an update of any row that
+        has changed since, as a hot row nearly always has.
         """
         await self.rollback()
         await self.begin()
@@ -104,11 +104,11 @@ class Database(ABC):
     async def limit_lock_waits(self) -> None:
         """Limit lock waits to LOCK_TIMEOUT_S, unless the service has set its own limit.
 
-        By default, PostgreSQL waits forever, and MySQL 50 seconds for a row and a year for a table. A
-        transaction calls this before it writes, so the same statement evaluates SEND_WARNINGS.
+        By default, PostgreSQL waits forever, and MySQL waits 50 seconds for a row and a year for a table.
+        Transactions call this before writing, so the same statement also evaluates SEND_WARNINGS.
         """
         wait_s = LOCK_TIMEOUT_S if self.deadline_s is None else min(LOCK_TIMEOUT_S, self.deadline_s / 3)
-        if self.is_postgres:  # where a statement may wait twice: for its turn, and then for the row
+        if self.is_postgres:  # a statement may wait twice: for its turn, then for the row
             limit = f"'{wait_s}s'"
             if self.deadline_s is not None:
                 limit = f"CAST(CEIL(1000 * LEAST({wait_s:f}, {_STATEMENT_TIMEOUT_S} / 3)) AS text)"
@@ -127,7 +127,7 @@ class Database(ABC):
             await self._set_session(dict.fromkeys(self._replaced_timeouts_s, max(int(wait_s), 1)))
 
     async def limit_table_waits(self) -> None:
-        """Call `limit_lock_waits` before a read on MySQL, where it would queue behind an ALTER TABLE."""
+        """Call `limit_lock_waits` before a read on MySQL, where a read would queue behind an ALTER TABLE."""
         if self.is_mysql:
             await self.limit_lock_waits()
 
@@ -144,7 +144,7 @@ class Database(ABC):
         return any(level == "SERIALIZABLE" for _, level in await self.select(query))
 
     async def release(self) -> None:
-        """Restore the connection's settings, before it returns to its owner."""
+        """Restore the connection's settings before it returns to its owner."""
         if replaced := self._replaced_timeouts_s:
             self._replaced_timeouts_s = {}
             with cleaning_up():
@@ -176,10 +176,10 @@ class Database(ABC):
             return [tuple(map(text.decoded, row)) for row in await self._select(sql, values)]
 
     async def ask_primary(self, expression: str) -> Any:
-        """Return the value of an SQL expression on the server that takes the writes.
+        """Evaluate an SQL expression on the primary.
 
         FOR UPDATE locks nothing here, but keeps a pooler from sending the query to a standby. On MySQL, the
-        first query also finds `semi_sync_role`, which so needs no round trip of its own.
+        first query also fetches `semi_sync_role`, which saves a round trip.
         """
         if self.is_mysql and self.semi_sync_role is None:
             query = f"SELECT {expression}, {semi_sync.ROLE} AS role FOR UPDATE"
@@ -205,37 +205,37 @@ class Database(ABC):
         """Run the statements of a block on one connection, outside any transaction."""
 
     async def session_role(self) -> str:
-        """Return the PostgreSQL role outside transactions. The transaction must only have read."""
+        """Return the PostgreSQL role used outside transactions. The transaction must not have written."""
         [(role,)] = await self.select("SELECT current_user")
         return str(role)
 
-    def check_preparable(self) -> None:  # noqa: B027 - most have no objection
+    def check_preparable(self) -> None:  # noqa: B027 - optional hook
         """Raise Unsupported if this transaction must not be prepared for XA."""
 
-    def clear_failure(self) -> None:  # noqa: B027 - most always accept statements
-        """Accept statements again in a transaction that has failed, so that they can roll it back."""
+    def clear_failure(self) -> None:  # noqa: B027 - optional hook
+        """Accept statements again in a failed transaction, so that it can be rolled back."""
 
-    async def disconnect(self) -> None:  # noqa: B027 - most end with their use
+    async def disconnect(self) -> None:  # noqa: B027 - optional hook
         """Take the connection out of its pool, and close it."""
 
     @abstractmethod
     def driver_error(self, error: BaseException) -> BaseException | None:
-        """Return the driver's own exception if `error` is one or wraps one, and otherwise None."""
+        """Return the driver's exception if `error` is or wraps one, otherwise None."""
 
     def error_codes(self, error: BaseException) -> set[int | str]:
         """Return the error codes of a driver's exception. Each driver keeps them in a different attribute."""
-        if isinstance(error, RowExists):  # MySQL Connector also raises IntegrityError for errors of XA
+        if isinstance(error, RowExists):  # MySQL Connector also raises IntegrityError for XA errors
             error = error.__cause__ or error
-        found = self.driver_error(error)
-        if found is None:
+        cause = self.driver_error(error)
+        if cause is None:
             return set()
-        first = found.args[0] if found.args else None
+        first = cause.args[0] if cause.args else None
         codes = [first.get("C") if isinstance(first, dict) else first]
-        codes += (getattr(found, name, None) for name in ("errno", "sqlstate", "pgcode"))
+        codes += (getattr(cause, name, None) for name in ("errno", "sqlstate", "pgcode"))
         return {code for code in codes if isinstance(code, int | str)}
 
     async def set_savepoint(self) -> None:
-        """Set a savepoint. If the work commits, its name appears in the driver's error and explains it."""
+        """Set a savepoint whose name explains the driver's error if the work commits."""
         await self.execute("SAVEPOINT work_must_not_commit")
 
     async def release_savepoint(self) -> None:
@@ -250,23 +250,23 @@ class Database(ABC):
         await self.execute("ROLLBACK TO SAVEPOINT work_must_not_commit")
 
     def is_closed(self) -> bool:
-        """Return whether the driver knows that its connection is lost. Its error then may have no code."""
+        """Return whether the driver reports the connection as lost. Its error may then have no code."""
         return drivers.is_closed(self.driver_connection)
 
-    def expire_objects(self) -> None:  # noqa: B027 - most load none
-        """Have an ORM load its objects again, as it would in a new transaction."""
+    def expire_objects(self) -> None:  # noqa: B027 - optional hook
+        """Make an ORM reload its objects, as it would in a new transaction."""
 
     def why_not_shareable(self) -> str | None:
-        """Return why unrelated work must not share a transaction here; None if it may. Ask after `begin`."""
+        """Return why unrelated work cannot share a transaction, or None if it can. Call after `begin`."""
         if self.is_postgres or self.is_sqlite:
             return None
         return "only PostgreSQL and SQLite can do that safely"
 
-    def close(self) -> None:  # noqa: B027 - most have nothing to do
-        """Release what was opened for a transaction, such as a cursor. The connection stays open."""
+    def close(self) -> None:  # noqa: B027 - optional hook
+        """Release per-transaction resources, such as a cursor. The connection stays open."""
 
     async def do(self, work: Work) -> Any:
-        """Run the work and return its result. Raises WrongUse if only one of it and the driver is async."""
+        """Run the work and return its result. Raises WrongUse on a sync/async mismatch with the driver."""
         self.has_begun_work = True
         answer = work(self.handle)
         if inspect.isawaitable(answer) == self.is_asynchronous:
@@ -287,9 +287,9 @@ class Database(ABC):
 
 @contextmanager
 def cleaning_up() -> Iterator[None]:
-    """A block that rolls back or restores a connection, also in a task that anyio has cancelled.
+    """Guard a rollback or reset of a connection, even in a task that anyio has cancelled.
 
-    If it fails, the connection is lost. That error is dropped, since it would hide the work's outcome.
+    A failure means that the connection is lost. The error is suppressed so that it does not hide the outcome.
     """
     with suppress(Exception), shielded():
         yield
@@ -308,7 +308,7 @@ async def followed_by(cleanup: Callable[[], Awaitable[object]]) -> AsyncIterator
 
 
 def run_after_commit(what: str, callback: Callable[[], object]) -> None:
-    """Run a framework's callback, and only log its error: that must not make committed work look failed."""
+    """Run a framework callback. Errors are only logged, so that committed work does not appear to fail."""
     try:
         callback()
     except Exception:

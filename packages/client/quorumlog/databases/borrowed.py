@@ -1,9 +1,9 @@
-"""What the adapters for a driver's or SQLAlchemy's connection share: it stays the caller's.
+"""Base class for adapters that borrow the caller's driver or SQLAlchemy connection.
 
-A connection may arrive with a transaction open, in which the caller has run `SET search_path`, `SET LOCAL
-ROLE` or the like. PostgreSQL discards all of those at a rollback, and the local ones at a commit. So the
-first transaction continues the caller's, and each further one, such as a retry, gets a new connection from
-the source, which makes its settings again.
+A connection may arrive with an open transaction in which the caller ran `SET search_path`, `SET LOCAL ROLE`
+or similar. PostgreSQL discards all such settings on rollback, and local ones on commit. The first transaction
+therefore continues the caller's, and each later one, such as a retry, gets a freshly configured connection
+from the source.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SELECT name, current_setting(name, true) FROM (
     UNION VALUES ('session_authorization', 1), ('role', 2)
 ) AS names (name, rank) WHERE current_setting(name, true) IS NOT NULL ORDER BY rank"""
 """PostgreSQL does not list custom variables, so their names come from the policies, functions and defaults
-that read them. The role is last, since it may lack the privilege to set the others."""
+that read them. The role is set last, since it may not have the privilege to set the others."""
 
 _CUSTOM_VARIABLE: Final = r"current_setting\s*\(\s*'(\w+\.[\w.]+)'"
 
@@ -37,9 +37,9 @@ class Borrowed(Database):
     """A connection that may carry the caller's settings."""
 
     _has_setup: bool = False
-    """Whether the last transaction began with statements of the caller, which the next one needs too."""
+    """Whether the last transaction began with the caller's setup, which the next one also needs."""
     _settings: Settings | None = None
-    """What those statements have set, if the connection was passed open and no source can repeat them."""
+    """The resulting settings, if the connection was passed open and there is no source to reapply them."""
     _driver_connection: Any = None
 
     @property
@@ -77,7 +77,7 @@ class Borrowed(Database):
     async def session_role(self) -> str:
         if not self._has_setup:
             return await super().session_role()
-        async with self._autocommit():  # which ends a SET LOCAL ROLE
+        async with self._autocommit():  # ends any SET LOCAL ROLE
             role = await super().session_role()
         await self.rollback()
         await self.begin()
@@ -96,7 +96,7 @@ class Borrowed(Database):
 
     @abstractmethod
     def _autocommit(self) -> AbstractAsyncContextManager[None]:
-        """Commit the transaction, which has not written, and run the block's statements outside any."""
+        """Commit the transaction, which must not have written, and run the block in autocommit mode."""
 
 
 class Settings(NamedTuple):
@@ -109,7 +109,7 @@ class Settings(NamedTuple):
         return cls(isolation, await database.select(_CHANGED, _CUSTOM_VARIABLE))
 
     async def apply(self, database: Database) -> None:
-        """Repeat them in a transaction that has just begun, and only for that one."""
+        """Apply the settings locally to a transaction that has just begun."""
         await database.execute(f"SET TRANSACTION ISOLATION LEVEL {self.isolation}")
         for name, value in self.values:
             await database.select(
@@ -119,7 +119,7 @@ class Settings(NamedTuple):
 
 
 async def is_continuable(database: Database) -> bool:
-    """Return whether the open transaction is as good as a new one: it may write, and has no old snapshot."""
+    """Return whether the open transaction can be reused: it is writable and has no stale snapshot."""
     return bool(
         await database.select(
             "SELECT 1 WHERE current_setting('transaction_isolation') = 'read committed'"

@@ -1,4 +1,4 @@
-"""Runs a transaction and retries it after conflicts, which it recognizes by the drivers' error codes."""
+"""Runs transactions and retries them after conflicts, which are identified by driver error codes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BACKOFF_S_MAX: Final = 0.25
 
 _CONFLICTS: Final = frozenset(
     {
-        1020,  # MariaDB: a row was changed after this transaction had read (`innodb_snapshot_isolation`)
+        1020,  # MariaDB: a row was changed since this transaction's read (`innodb_snapshot_isolation`)
         1213,  # MySQL and MariaDB: a deadlock
         "40001",  # PostgreSQL and others: a serialization failure
         "40P01",  # PostgreSQL: a deadlock
@@ -37,11 +37,11 @@ _WRONG_TYPES: Final = frozenset(
 async def transact(database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
     """Run `body` in a new transaction, commit, and return its result. Any error rolls the transaction back.
 
-    After a conflict with another transaction, it is retried with backoff. That includes inserting a row that
-    the other one has just stored: the retry finds that row. So no statement needs to ignore duplicates, for
-    which every database has its own syntax.
+    A conflict with another transaction is retried with backoff. This includes inserting a row that the other
+    transaction just stored, in which case the retry finds the row. Statements therefore never need to ignore
+    duplicates, which has a different syntax in every database.
 
-    Raises NotReplicated if the transaction has changed rows, and a synchronous standby may lack its commit.
+    Raises NotReplicated if the transaction changed rows and its commit may have missed a synchronous standby.
     """
     io = LoopIo() if database.is_asynchronous else BlockingIo()
     attempts = 0
@@ -73,12 +73,12 @@ async def transact(database: Database, body: Callable[[Database], Awaitable[Resu
 
 
 def is_conflict(database: Database, error: BaseException) -> bool:
-    """Return whether another transaction has caused the error, so that an immediate retry may succeed."""
+    """Return whether another transaction caused the error, so that an immediate retry may succeed."""
     return isinstance(error, RowExists) or not _CONFLICTS.isdisjoint(database.error_codes(error))
 
 
 def is_wrong_type(database: Database, error: BaseException) -> bool:
-    """Return whether the error says that a value does not match the type of its column."""
+    """Return whether the error reports a mismatch between a value and its column's type."""
     return any(
         code in _WRONG_TYPES or (isinstance(code, str) and re.fullmatch("22...", code))
         for code in database.error_codes(error)

@@ -31,7 +31,7 @@ from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, is_open, refuse_wri
 
 
 class DbApi(Borrowed):
-    """A DB-API connection. The work gets a cursor."""
+    """A DB-API connection. The work receives a cursor."""
 
     def __init__(self, connection: Any, driver: ModuleType) -> None:
         self._attach(connection)
@@ -41,9 +41,9 @@ class DbApi(Borrowed):
         self.is_mysql = "mysql" in name or "mariadb" in name
         self.is_postgres = name.startswith(("psycopg", "pg8000"))
         self._has_savepoint = False
-        """Whether the caller's transaction in PostgreSQL is open, with a savepoint after its settings."""
+        """Whether the caller's PostgreSQL transaction is still open, with a savepoint after its settings."""
         self._has_taken_over = False
-        """Whether the caller's transaction in MySQL has been ended, or there was none."""
+        """Whether the caller's MySQL transaction, if any, has been ended."""
         self._is_disconnected = False
 
     def _attach(self, connection: Any) -> None:
@@ -61,17 +61,17 @@ class DbApi(Borrowed):
         elif self.is_mysql:
             await self._begin_in_mysql()
         else:
-            connection.rollback()  # an old snapshot would hide what others have committed since
+            connection.rollback()  # a stale snapshot would hide later commits
 
     async def _begin_in_mysql(self) -> None:
-        """End the caller's transaction, whose old snapshot would hide what others have committed since."""
+        """End the caller's transaction, whose stale snapshot would hide later commits."""
         connection = self._driver_connection
         has_just_written = not self.disconnects and await open_work.has_just_written(self)
         if await is_open(self, connection):
             if has_just_written:
                 raise WrongUse(UNCOMMITTED_WRITES)
             await refuse_writes(self, connection)
-            connection.commit()  # a rollback would lose a write that the server has not revealed
+            connection.commit()  # a rollback would lose a write that went undetected
         else:
             connection.rollback()  # the probe would otherwise override the session's access mode
         self._has_taken_over = True
@@ -92,7 +92,7 @@ class DbApi(Borrowed):
             raise
 
     async def _begin_in_postgres(self) -> None:
-        """Continue the caller's transaction if there is one. Once it has ended, repeat its settings."""
+        """Continue the caller's transaction if there is one. After it ends, reapply its settings."""
         if not self._has_setup and is_in_transaction(self._driver_connection):
             await refuse_writes(self, self._driver_connection)
             if self.reopen is None:
@@ -122,7 +122,7 @@ class DbApi(Borrowed):
 
     async def rollback(self) -> None:
         if self._has_savepoint:
-            with suppress(self._driver.Error):  # the work has ended the transaction, or lost the connection
+            with suppress(self._driver.Error):  # the work ended the transaction or lost the connection
                 await self.execute("ROLLBACK TO SAVEPOINT after_settings")
                 return
             self._has_savepoint = False
@@ -131,7 +131,7 @@ class DbApi(Borrowed):
     async def release(self) -> None:
         if self._has_savepoint:
             with suppress(self._driver.Error):  # the outcome is known, and a lost connection has no settings
-                await self._commit()  # only the caller's settings are left in it
+                await self._commit()  # it holds only the caller's settings
         await super().release()
         if self._has_taken_over and not self.disconnects:
             await open_work.note_idle(self, self._driver_connection)
@@ -161,15 +161,15 @@ class DbApi(Borrowed):
 
     def close(self) -> None:
         cursor, self.handle = self.handle, None
-        if cursor is not None and not self.is_asynchronous:  # psycopg's holds nothing but memory
+        if cursor is not None and not self.is_asynchronous:  # psycopg's async cursor holds only memory
             cursor.close()
 
     def _own_cursor(self) -> Any:
         """Return a cursor for the library's statements.
 
-        It is the work's if possible: that discards results which the work has left unread.
+        Reusing the work's cursor, where possible, discards any results that the work left unread.
         """
-        if self._driver.__name__ == "psycopg2":  # whose dictionaries lose columns that have the same name
+        if self._driver.__name__ == "psycopg2":  # its dict cursors drop columns with duplicate names
             return self._driver_connection.cursor(cursor_factory=self._driver.extensions.cursor)
         return self._open_cursor()
 

@@ -1,6 +1,6 @@
 """The adapter for Django's connections. Django's models share its transaction.
 
-The transaction and its savepoint are `atomic` blocks, so Django knows what is rolled back: it discards those
+The transaction and its savepoint are `atomic` blocks, so Django tracks rollbacks: it discards the affected
 `on_commit` callbacks, and accepts queries again after an error.
 """
 
@@ -22,7 +22,7 @@ from .prepared import Unsupported
 
 
 class Django(Database):
-    """One of Django's databases. The work gets a cursor, whose parameter marker is %s for every database."""
+    """A Django database. The work receives a cursor, whose placeholder is %s on every backend."""
 
     is_thread_local = True
 
@@ -77,14 +77,14 @@ class Django(Database):
             raise
 
     async def restart(self) -> None:
-        if not self.is_sqlite:  # which has only one writer
+        if not self.is_sqlite:  # SQLite has only one writer
             await super().restart()
 
     async def join(self) -> None:
         with suppress(db.DatabaseError):
             self._original.validate_thread_sharing()
             if self._original.connection is not None and not self._original.autocommit:
-                self._connection = self._original  # it may be one that `connections` does not know
+                self._connection = self._original  # it may not be registered in `connections`
         if self._connection.get_autocommit():
             raise WrongUse(
                 f"Django is in autocommit mode: use transaction.atomic(using={self.alias!r}) around it"
@@ -92,14 +92,14 @@ class Django(Database):
 
     async def commit(self) -> None:
         callbacks = []
-        if not self._is_in_test_case:  # which never commits, and has `captureOnCommitCallbacks`
+        if not self._is_in_test_case:  # a TestCase never commits, and has `captureOnCommitCallbacks`
             callbacks, self._connection.run_on_commit = self._connection.run_on_commit, []
         self._leave()
         for _, callback, _ in callbacks:
             run_after_commit("an on_commit callback", callback)
 
     async def rollback(self) -> None:
-        while self._blocks:  # there is none if the commit has failed, and Django has rolled back
+        while self._blocks:  # empty if the commit failed and Django rolled back
             self._roll_back_block()
 
     async def set_savepoint(self) -> None:
@@ -159,7 +159,7 @@ class Django(Database):
 
     @property
     def _is_in_test_case(self) -> bool:
-        """Whether there is an outer `atomic` block. Around a durable one, Django allows only a TestCase's."""
+        """Whether there is an outer `atomic` block, which around a durable block must be a TestCase's."""
         return len(self._connection.atomic_blocks) > len(self._blocks)
 
     def _enter(self, *, durable: bool = False) -> None:
@@ -168,7 +168,7 @@ class Django(Database):
         self._blocks.append(block)
 
     def _leave(self) -> None:
-        """End the innermost block and keep its changes. Raises where Django would roll back silently."""
+        """Exit the innermost block and keep its changes. Raises where Django would roll back silently."""
         if self._connection.needs_rollback:
             raise transaction.TransactionManagementError(
                 "Django has marked the transaction for rollback, so nothing was committed: the work has"
@@ -182,9 +182,9 @@ class Django(Database):
 
 
 async def in_request_thread(function: Callable[[], Any]) -> Any:
-    """Call a function as Django's asynchronous queries do: in the thread that has the request's connections.
+    """Call a function as Django's asynchronous queries do: in the thread that owns the request's connections.
 
-    Nobody would close the connection of another thread, and it would not see a TestCase's transaction.
+    Another thread's connection would never be closed, and would not see a TestCase's transaction.
     """
     return await sync_to_async(function)()
 

@@ -1,4 +1,4 @@
-"""The state of a driver's connection. PEP 249 leaves it out, so each driver has its own attributes for it."""
+"""Access to connection state, which PEP 249 omits and each driver exposes differently."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _MYSQL_IN_TRANSACTION: Final = 1
 
 
 async def completed(result: Any) -> Any:
-    """Return the result of a driver's method, and await it first if the driver is asynchronous."""
+    """Return the result of a driver's method, awaiting it if the driver is asynchronous."""
     return await result if inspect.isawaitable(result) else result
 
 
@@ -25,12 +25,12 @@ def is_autocommit(connection: Any) -> bool:
 
 
 def is_always_in_transaction(connection: Any) -> bool:
-    """Return whether this is sqlite3 with `autocommit=False`, which begins a transaction after each one."""
+    """Return whether this is sqlite3 with `autocommit=False`, which always has a transaction open."""
     return _autocommit(connection) is False
 
 
 def _autocommit(connection: Any) -> Any:
-    if type(connection).__module__.startswith("aiosqlite"):  # which does not pass the attribute on
+    if type(connection).__module__.startswith("aiosqlite"):  # aiosqlite does not proxy the attribute
         with suppress(sys.modules["sqlite3"].ProgrammingError):  # it is restricted to its own thread
             return getattr(connection._conn, "autocommit", None)
     return getattr(connection, "autocommit", None)
@@ -47,7 +47,7 @@ def set_autocommit(connection: Any, value: bool) -> Any:
 
 
 def is_in_transaction(connection: Any) -> bool:
-    """Return whether the driver knows of an open transaction. Those for MySQL may miss one."""
+    """Return whether the driver reports an open transaction. MySQL drivers may miss one."""
     if hasattr(connection, "is_in_transaction"):  # asyncpg
         return bool(connection.is_in_transaction())
     return bool(
@@ -59,7 +59,7 @@ def is_in_transaction(connection: Any) -> bool:
 
 
 def is_closed(connection: Any) -> bool:
-    """Return whether the driver has closed the connection. Django then has None in its place."""
+    """Return whether the driver has closed the connection. Django replaces a closed one with None."""
     if hasattr(type(connection), "is_in_transaction"):  # asyncpg, whose pool may have taken it back
         return getattr(connection, "_con", connection) is None or connection.is_closed()
     return (
@@ -70,9 +70,9 @@ def is_closed(connection: Any) -> bool:
 
 
 def has_failed(connection: Any) -> bool:
-    """Return whether PostgreSQL has aborted the transaction, and would answer COMMIT by rolling back.
+    """Return whether PostgreSQL has aborted the transaction, so that COMMIT would roll back.
 
-    asyncpg does not tell.
+    asyncpg does not expose this.
     """
     is_failed_in_pg8000 = getattr(connection, "_transaction_status", None) == b"E"
     return is_failed_in_pg8000 or _libpq_status(connection) == _LIBPQ_IN_ERROR
@@ -83,7 +83,7 @@ def _libpq_status(connection: Any) -> int:
 
 
 def check_encodable(connection: Any, values: Sequence[object]) -> None:
-    """Raise UnicodeEncodeError before pg8000 does, which would then mix up the server's next responses."""
+    """Raise UnicodeEncodeError early. If pg8000 raised it, later responses would be out of sync."""
     if encoding := getattr(connection, "_client_encoding", None):
         for value in values:
             str(value).encode(encoding)
@@ -91,7 +91,7 @@ def check_encodable(connection: Any, values: Sequence[object]) -> None:
 
 @contextmanager
 def overridden(target: Any, **options: Any) -> Iterator[None]:
-    """Set those of the attributes that a connection or cursor has, and restore them afterwards."""
+    """Temporarily set attributes on a connection or cursor, skipping any that it does not have."""
     before = {name: getattr(target, name) for name in options if hasattr(target, name)}
     for name in before:
         setattr(target, name, options[name])

@@ -8,15 +8,15 @@ class WrongUse(TypeError, ValueError):
 
 
 class UnstorableText(WrongUse):
-    """The encoding of the database or the connection cannot represent an id, a key or another text."""
+    """The encoding of the database or the connection cannot represent an id, a key or other text."""
 
 
 class RowExists(Exception):
-    """An insert failed because another transaction has just stored a row with the same key."""
+    """An insert failed because another transaction just stored a row with the same key."""
 
 
 class NotReplicated(Exception):
-    """The database has committed or prepared a transaction that its synchronous standby may lack."""
+    """The database committed or prepared a transaction that may not have reached its synchronous standby."""
 
     def __str__(self) -> str:
         return (

@@ -1,12 +1,12 @@
-"""Finds out whether a transaction that the caller has left open has written anything.
+"""Detection of uncommitted writes in a transaction that the caller left open.
 
-Drivers begin a transaction at the first statement, so one is often open after a mere SELECT or SET. That one
-may be ended. One with uncommitted writes is refused, since only the caller knows whether they are wanted.
+Drivers begin a transaction at the first statement, so one is often open after a mere SELECT or SET, and is
+safe to end. A transaction with writes is rejected, since only the caller knows whether to keep them.
 
-MySQL and MariaDB do not always reveal whether a transaction has written. Only InnoDB's status settles that,
-and it needs a privilege that few services have. The binary log may be off or filtered, and the session's
-counters do not say in which order things happened. So a write can go unnoticed, and a transaction without
-such evidence must be ended by COMMIT, never by ROLLBACK.
+MySQL and MariaDB do not always reveal whether a transaction has written. Only InnoDB's status is conclusive,
+and reading it needs a privilege that few services have. The binary log may be off or filtered, and session
+counters do not show the order of events. A write can therefore go undetected, so a transaction that appears
+clean must be ended with COMMIT, never ROLLBACK.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def is_open(database: Database, connection: Any) -> bool:
 
 
 async def refuse_writes(database: Database, connection: Any) -> None:
-    """Raise WrongUse if the open transaction has written or failed. It stays as it is."""
+    """Raise WrongUse if the open transaction has written or failed. The transaction is left untouched."""
     if has_failed(connection):
         raise WrongUse(
             "the connection has a transaction open in which a statement failed: roll it back first"
@@ -62,7 +62,7 @@ async def refuse_writes(database: Database, connection: Any) -> None:
 
 
 async def has_written(database: Database, connection: Any) -> bool:
-    """Return whether the open transaction has written. MySQL does not always tell."""
+    """Return whether the open transaction has written. On MySQL, a write may go undetected."""
     if database.is_postgres:
         return bool(await database.select("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"))
     if database.is_mysql:
@@ -71,8 +71,8 @@ async def has_written(database: Database, connection: Any) -> bool:
 
 
 async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
-    """Probe with a backup, which is busy if its source has written. Python lacks sqlite3_txn_state."""
-    import sqlite3  # only here, since Python can be built without it
+    """Probe with a backup, which reports busy if its source has written. Python has no sqlite3_txn_state."""
+    import sqlite3  # imported late, since Python can be built without it
 
     statuses = []
 
@@ -80,25 +80,25 @@ async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
         statuses.append(status)
         raise InterruptedError
 
-    await database.select("SELECT 1 FROM sqlite_master LIMIT 1")  # after this, no other writer is the cause
+    await database.select("SELECT 1 FROM sqlite_master LIMIT 1")  # rules out other writers as the cause
     with closing(sqlite3.connect(":memory:", check_same_thread=False)) as target, suppress(InterruptedError):
         await completed(connection.backup(target, pages=1, progress=stop))
     return statuses == [sqlite3.SQLITE_BUSY]
 
 
 class _Counts(NamedTuple):
-    """What a session has done since it connected."""
+    """A session's activity counters since it connected."""
 
     rows: int = 0
-    """Rows written, also to the internal temporary tables of queries."""
+    """Rows written, including to queries' internal temporary tables."""
     writes: int = 0
-    """Statements that write, also those that matched no row."""
+    """Write statements, including those that matched no rows."""
     ends: int = 0
     """Statements that end a transaction or undo its writes."""
     prepares: int = 0
-    """Grows with each write that reaches the binary log."""
+    """Incremented by each write that reaches the binary log."""
     savepoints: int = 0
-    """Grows at a savepoint, by the number of engines in the transaction."""
+    """Incremented at a savepoint by the number of engines in the transaction."""
 
 
 _WHEN_IDLE: Final[WeakKeyDictionary[Any, _Counts]] = WeakKeyDictionary()
@@ -106,13 +106,13 @@ _WHEN_IDLE: Final[WeakKeyDictionary[Any, _Counts]] = WeakKeyDictionary()
 
 
 async def note_idle(database: Database, connection: Any) -> None:
-    """Remember the counts of a connection that has no transaction open, and stays with its owner."""
+    """Record the counts of a connection that has no open transaction and stays with its owner."""
     with suppress(Exception):  # a lost connection must not hide the work's outcome
         _WHEN_IDLE[connection] = await _counts(database)
 
 
 async def has_just_written(database: Database) -> bool:
-    """Return whether the last statement changed rows that no binary log shows. Any statement resets this."""
+    """Return whether the last statement changed rows with the binary log off. Any statement resets this."""
     return bool(await database.select("SELECT 1 FROM DUAL WHERE ROW_COUNT() > 0 AND NOT @@log_bin"))
 
 
@@ -130,7 +130,7 @@ async def _has_written_to_mysql(database: Database, connection: Any) -> bool:
     with suppress(TypeError):  # the connection cannot be weakly referenced
         before = _WHEN_IDLE.get(connection, before)
     if has_log and now.prepares > before.prepares:
-        return False  # no filter keeps this session's writes from the log, so that would show an open one
+        return False  # this session's writes are not filtered, so the log would show an open one
     return now.rows > before.rows and now.writes > before.writes and now.ends == before.ends
 
 
@@ -142,7 +142,7 @@ async def _is_in_binary_log(database: Database, before: _Counts) -> bool:
 
 
 async def _ask_innodb(database: Database) -> bool | None:
-    """Return whether the transaction has undo records; None if InnoDB does not tell."""
+    """Return whether the transaction has undo records, or None if InnoDB's status is inconclusive."""
     try:  # information_schema.innodb_trx would be simpler, but it is a cache, and may be out of date
         [(_, _, status)] = await database.select("SHOW ENGINE INNODB STATUS")
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Classifies errors: an outage of the database, a mistake in the service's set-up, or the work's fault."""
+"""Classification of errors as database outages, setup mistakes or faults of the work."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from .conflicts import is_conflict
 from .errors import NotReplicated
 
 _DATA_ERRORS: Final = frozenset({"DataError", "IntegrityError"})
-"""The DB-API's exceptions for a value or a constraint."""
+"""The DB-API exceptions for invalid values and constraint violations."""
 _DATA_SQLSTATE: Final = re.compile("(21|22|23|44|45|P0)[0-9A-Z]{3}|54000")
-"""Too many rows, invalid values, violations of constraints and of a view's check option, what procedures
-raise, and a value that is too large for PostgreSQL or its index."""
+"""SQLSTATEs for too many rows, invalid values, constraint and view check option violations, errors raised by
+procedures, and values too large for PostgreSQL or an index."""
 _MYSQL_DATA_CODES: Final = frozenset(
     {
         *(1292, 1365, 1416, 1690, 3140),  # an invalid date, geometry or JSON; a division by zero; an overflow
@@ -26,9 +26,9 @@ _MYSQL_DATA_CODES: Final = frozenset(
         1644,  # SIGNAL
     }
 )
-"""The others of that kind, for which PyMySQL and mysqlclient raise OperationalError, without a SQLSTATE."""
+"""Other data errors, which PyMySQL and mysqlclient raise as OperationalError without a SQLSTATE."""
 _DRIVERS: Final = ("asyncpg", "sqlalchemy.pool")
-"""The modules that raise errors of their own, or the operating system's, if they get no connection."""
+"""Modules that raise their own errors, or OS errors, when they fail to connect."""
 
 _DRIVER_ERRORS: Final = frozenset({"DatabaseError", "InterfaceError", "PostgresError"})
 """The DB-API's base classes, and asyncpg's."""
@@ -45,19 +45,19 @@ _TEXTS: Final = re.compile(
       | pool\ is\ not\ initialized | pool\ .*\ is\ not\ open\ yet""",
     re.X,
 )
-"""Errors without a code: those that libpq meets while it connects, and those of a pool that nobody opened."""
+"""Errors without a code: libpq connection errors, and errors from a pool that was never opened."""
 
 
 def is_fault_of_database(database: Database, error: BaseException) -> bool:
-    """Return whether the database has led to an exception, through an error that is not about the data.
+    """Return whether an exception stems from a database error that is unrelated to the data.
 
-    Such are a lost connection, a lock or statement timeout, a full disk, and also a missing column.
+    Examples are a lost connection, a lock or statement timeout, a full disk and a missing column.
     """
     return database.is_closed() or any(_is_fault_of_database(database, each) for each in causes(error))
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception, and those that it wraps or that were being handled when it was raised."""
+    """Yield an exception and its chain of causes and contexts."""
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -70,25 +70,25 @@ def _is_fault_of_database(database: Database, error: BaseException) -> bool:
         return True
     if getattr(error, "connection_invalidated", False):  # SQLAlchemy's
         return True
-    if (found := database.driver_error(error)) is None:
+    if (cause := database.driver_error(error)) is None:
         return is_failure_to_connect(error)
-    kinds, codes = {kind.__name__ for kind in type(found).__mro__}, database.error_codes(error)
-    if "ProgrammingError" in kinds and not any(map(_is_code_of_server, codes)):
-        return False  # the driver has refused the call, such as for a value that it cannot convert
+    kinds, codes = {kind.__name__ for kind in type(cause).__mro__}, database.error_codes(error)
+    if "ProgrammingError" in kinds and not any(map(_is_server_code, codes)):
+        return False  # the driver rejected the call, e.g. for a value it cannot convert
     return _DATA_ERRORS.isdisjoint(kinds) and not any(
         _DATA_SQLSTATE.fullmatch(code) if isinstance(code, str) else code in _MYSQL_DATA_CODES
         for code in codes
     )
 
 
-def _is_code_of_server(code: int | str) -> bool:
-    """Return whether this is a SQLSTATE or a number of MySQL. Drivers put their text in the same place."""
+def _is_server_code(code: int | str) -> bool:
+    """Return whether `code` is a SQLSTATE or a MySQL error number, rather than a driver's message."""
     return bool(re.fullmatch("[0-9A-Z]{5}", code)) if isinstance(code, str) else code > 0
 
 
 def is_failure_to_connect(error: BaseException) -> bool:
-    """Return whether this is an error of a driver or a pool that is outside the DB-API's classes."""
-    if type(error).__name__ == "InternalClientError":  # asyncpg was told of its end between two statements
+    """Return whether this is a driver or pool connection error outside the DB-API hierarchy."""
+    if type(error).__name__ == "InternalClientError":  # asyncpg was disconnected between statements
         return True
     modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
     is_timeout = type(error).__name__ == "TimeoutError"  # SQLAlchemy has one of its own
@@ -96,20 +96,20 @@ def is_failure_to_connect(error: BaseException) -> bool:
 
 
 def is_setup_mistake(error: BaseException) -> bool:
-    """Return whether an error of opening the database, or of the library's own SQL, would only recur.
+    """Return whether an error from connecting or from the library's own SQL would recur on a retry.
 
     This needs only the exception, since there may be no connection.
     """
-    of_database = [each for each in causes(error) if _is_of_database(each)]
-    return not of_database or any(
+    database_errors = [each for each in causes(error) if _is_database_error(each)]
+    return not database_errors or any(
         isinstance(each, ValueError)  # such as asyncpg's for an invalid URL
         or _TEXTS.search(str(each))
         or any(map(_CODES.fullmatch, _codes(each)))
-        for each in of_database
+        for each in database_errors
     )
 
 
-def _is_of_database(error: BaseException) -> bool:
+def _is_database_error(error: BaseException) -> bool:
     return (
         isinstance(error, ConnectionError | TimeoutError | socket.gaierror | NotReplicated)
         or any(kind.__name__ in _DRIVER_ERRORS for kind in type(error).__mro__)
@@ -119,7 +119,7 @@ def _is_of_database(error: BaseException) -> bool:
 
 def _codes(error: BaseException) -> Iterator[str]:
     first = error.args[0] if error.args else None
-    if isinstance(first, int):  # MySQL's number. Its SQLSTATE 42000 also stands for too many connections
+    if isinstance(first, int):  # a MySQL error number. SQLSTATE 42000 could also mean too many connections
         yield str(first)
     else:
         yield first.get("C", "") if isinstance(first, dict) else ""  # pg8000

@@ -1,4 +1,4 @@
-"""The adapter for psycopg 3, whose asynchronous connections have the same methods as its synchronous ones."""
+"""The adapter for psycopg 3, whose sync and async connections have the same methods."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RAW_CURSORS: Final = tuple(
 
 
 class Psycopg(DbApi):
-    """A psycopg connection. The work gets a cursor, of the class and with the rows that the service chose."""
+    """A psycopg connection. The work receives a cursor with the service's cursor class and row factory."""
 
     async def _begin(self) -> None:
         if self._is_in_block and self.reopen is None:
@@ -27,7 +27,7 @@ class Psycopg(DbApi):
         await super()._begin()
 
     async def _commit(self) -> None:
-        if self._is_in_block:  # which the source has opened for SET LOCAL, and in which `commit` is forbidden
+        if self._is_in_block:  # opened by the source for SET LOCAL; psycopg forbids `commit` in it
             self._has_savepoint = False
             await self.execute("COMMIT")
         else:
@@ -58,7 +58,7 @@ class Psycopg(DbApi):
 
 
 class AsyncPsycopg(Psycopg):
-    """An AsyncConnection. The work gets an AsyncCursor."""
+    """An AsyncConnection. The work receives an AsyncCursor."""
 
     is_asynchronous = True
 

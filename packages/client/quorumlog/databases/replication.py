@@ -1,18 +1,18 @@
-"""Finds out whether a commit has waited for its synchronous standby. Its success does not say so.
+"""Checks that a commit waited for its synchronous standby, which success alone does not guarantee.
 
-    server      the commit succeeds without the standby after    what shows it
+    server      the commit succeeds without the standby after    detected by
     ----------  -----------------------------------------------  -----------------------------------
     PostgreSQL  a cancel request                                 a warning on the same connection
-    MySQL       a shutdown, a timeout, or turning semi-sync off  the status of semi-sync has changed
+    MySQL       a shutdown, a timeout, or turning semi-sync off  a change in the semi-sync status
     MariaDB     the same, and KILL QUERY                         the same
 
-Such a commit is visible on this server, and a failover may lose it. So its outcome is unknown, and the call
-fails. On the same server, the retry finds the barrier's row and writes it again, which is checked in the same
-way and covers all earlier commits. On a new primary, it finds the row or runs the work.
+Such a commit is visible on this server but may be lost in a failover, so its outcome is unknown and the call
+fails. On the same server, the retry finds the barrier's row and rewrites it. That commit is checked in the
+same way and covers all earlier commits. On a new primary, the retry finds the row or runs the work.
 
-The status belongs to the whole server, so another session can make a call fail whose commit was replicated.
-That costs a retry. A server on which replication is asynchronous before the call, by its own settings, is not
-checked: its operator has chosen to go on without a standby.
+The status is server-wide, so another session can cause a replicated commit to be reported as failed, at the
+cost of a retry. A server whose settings had already made replication asynchronous before the call is not
+checked, since its operator chose to continue without a standby.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from .base import Database
 from .errors import NotReplicated
 
 _WAIT_FUNCTION: Final = "SyncRepWaitForLSN"
-"""The source of PostgreSQL's warning. Unlike the message, it is the same in every language."""
+"""The function that emits PostgreSQL's warning. Unlike the message, its name is not localized."""
 _WAIT_MESSAGE: Final = "canceling wait for synchronous replication"
 _PSYCOPG2_NOTICES_MAX: Final = 50
 
 
 async def commit_and_check(database: Database, commit: Callable[[], Awaitable[None]]) -> NotReplicated | None:
-    """Run `commit`, which commits or prepares the transaction. Raises only if that may not have ended.
+    """Run `commit`, which commits or prepares the transaction. Raises only if it may not have completed.
 
-    Returns the error for the caller to raise if the standby may lack it. Nothing is left to roll back then.
+    If the standby may have missed it, returns an error for the caller to raise. No rollback is needed then.
     """
     if database.is_mysql:
         return await _on_mysql(database, commit)
@@ -67,17 +67,17 @@ async def _on_mysql(database: Database, commit: Callable[[], Awaitable[None]]) -
         return failure
     if before.is_on and after == before:
         return None
-    database.semi_sync_role = None  # it may be turned off for good
+    database.semi_sync_role = None  # it may have been turned off permanently
     return NotReplicated("semi-synchronous replication was interrupted, or is off")
 
 
 @contextmanager
 def _notices(connection: Any) -> Iterator[list[str]]:
-    """Collect the source of each notice that PostgreSQL sends during the block, or else its text.
+    """Collect the source function, or else the text, of each PostgreSQL notice sent during the block.
 
-    The service's own handlers get the notices too.
+    The service's own handlers still receive the notices.
     """
-    found: list[str] = []
+    notices: list[str] = []
     if hasattr(connection, "add_notice_handler"):  # psycopg
         add, remove = connection.add_notice_handler, connection.remove_notice_handler
         field = "source_function"
@@ -85,25 +85,25 @@ def _notices(connection: Any) -> Iterator[list[str]]:
         add, remove = connection.add_log_listener, connection.remove_log_listener
         field = "server_source_function"
     elif not hasattr(connection, "notices"):
-        yield found
+        yield notices
         return
     else:  # psycopg2 and pg8000
-        collector = connection.notices = _Collector(connection.notices, found)
+        collector = connection.notices = _Collector(connection.notices, notices)
         try:
-            yield found
+            yield notices
         finally:
             if connection.notices is collector:
                 connection.notices = collector.original
         return
 
     def note(*arguments: Any) -> None:
-        found.append(getattr(arguments[-1], field) or "")
+        notices.append(getattr(arguments[-1], field) or "")
 
     add(note)
     try:
-        yield found
+        yield notices
     finally:
-        with suppress(Exception):  # a session may have returned it to asyncpg's pool, which removes them all
+        with suppress(Exception):  # asyncpg's pool removes all listeners if a session has returned it
             remove(note)
 
 
@@ -111,16 +111,16 @@ class _Collector:
     """Stands in for `connection.notices`, to which psycopg2 and pg8000 append.
 
     The original cannot be read afterwards: SQLAlchemy empties it after each statement, and a service may have
-    replaced it by any object with `append`.
+    replaced it with any object with `append`.
     """
 
-    def __init__(self, original: Any, found: list[str]) -> None:
+    def __init__(self, original: Any, notices: list[str]) -> None:
         # A session returns its connection to the pool at the commit, before its collector is removed.
         self.original: Any = original.original if isinstance(original, _Collector) else original
-        self._found = found
+        self._collected = notices
 
     def append(self, notice: object) -> None:
-        self._found.append(str(notice))
+        self._collected.append(str(notice))
         self.original.append(notice)
         if isinstance(self.original, list):
             del self.original[:-_PSYCOPG2_NOTICES_MAX]

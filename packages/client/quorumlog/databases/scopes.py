@@ -1,6 +1,6 @@
-"""Gives a thread of the library what Django and Flask give the thread of a request: connections of its own.
+"""Gives library threads their own connections, as Django and Flask do for request threads.
 
-Neither is imported here: a program that has not imported one does not use it.
+Neither framework is imported here, since a program that uses one has already imported it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ logger = logging.getLogger("quorumlog.client")
 
 @contextmanager
 def request_scope(application: Any = None) -> Iterator[None]:
-    """Run the block with usable connections of Django, and in an `application_context` of Flask."""
+    """Run the block with usable Django connections and in a Flask `application_context`."""
     _close_old_connections()
     try:
         with application_context(application):
@@ -27,7 +27,7 @@ def request_scope(application: Any = None) -> Iterator[None]:
 
 @contextmanager
 def _logging_errors(what: str) -> Iterator[None]:
-    """Log the error of a cleanup, which must not fail work that has had its effect."""
+    """Log a cleanup error, which must not fail work that has already taken effect."""
     try:
         yield
     except Exception:
@@ -38,14 +38,14 @@ def _logging_errors(what: str) -> Iterator[None]:
 
 
 def close_connections() -> None:
-    """Close Django's connections of a thread that is about to end, or return them to their pool."""
+    """Close the Django connections of an exiting thread, or return them to their pool."""
     for connection in _connections():
         with _logging_errors("closing a connection of Django"):
             connection.close()
 
 
 def _close_old_connections() -> None:
-    """Apply CONN_MAX_AGE and CONN_HEALTH_CHECKS, and drop broken connections, as around a request."""
+    """Apply CONN_MAX_AGE and CONN_HEALTH_CHECKS, and drop broken connections, as Django does per request."""
     for connection in _connections():
         with _logging_errors("closing a connection of Django"):
             connection.close_if_unusable_or_obsolete()
@@ -71,11 +71,11 @@ def current_application() -> Any:
 
 @contextmanager
 def application_context(default: Any = None) -> Iterator[None]:
-    """Push a new context of Flask's current application, or else of `default`, if there is either.
+    """Push a new context for the current Flask application, or for `default`. Do nothing without either.
 
-    A thread inherits the context of the code that has started it. But extensions keep a connection or a
-    session in the context, as Flask-SQLAlchemy does, so threads must not share one. The new `g` begins with
-    what the current one has.
+    A thread inherits the context of the code that started it, but extensions such as Flask-SQLAlchemy keep a
+    connection or session in the context, so threads must not share one. The new `g` starts as a copy of the
+    current `g`.
     """
     application, inherited = current_application(), {}
     if application is not None:
@@ -84,8 +84,8 @@ def application_context(default: Any = None) -> Iterator[None]:
         yield
         return
     context, error = application.app_context(), None
-    own = vars(context.g)
-    own.update(inherited)
+    namespace = vars(context.g)
+    namespace.update(inherited)
     context.push()
     try:
         yield
@@ -94,8 +94,8 @@ def application_context(default: Any = None) -> Iterator[None]:
         raise
     finally:
         for name, value in inherited.items():  # the teardown must not close what the outer context still uses
-            if name in own and own[name] is value:
-                del own[name]
+            if name in namespace and namespace[name] is value:
+                del namespace[name]
         with _logging_errors("the teardown of Flask's application context"):
             context.pop(error)
         del error  # its traceback refers to this frame

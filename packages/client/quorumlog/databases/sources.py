@@ -1,4 +1,4 @@
-"""Turns what a service passes as its database into an open `Database`, with the adapter for its driver."""
+"""Opens the database argument that a service passes, and wraps it in the adapter for its driver."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .drivers import completed
 
 Source: TypeAlias = Any
 """A function that opens a connection, such as `lambda: sqlite3.connect("shop.db")` or a sessionmaker; an
-engine; a pool; or Django's `connection`. An open connection also works where only one thread uses it."""
+engine; a pool; or Django's `connection`. An open connection also works if only one thread uses it."""
 
 
 class _AsyncEngine(Protocol):
@@ -59,7 +59,7 @@ SUPPORTED: Final = (
 )
 
 _CURSOR_OWNERS: Final = ("db", "_c", "connection", "_connection")
-"""Where a cursor has its connection: in Django, pg8000, most drivers, and MySQL Connector."""
+"""The attribute that holds a cursor's connection in Django, pg8000, most drivers and MySQL Connector."""
 
 
 def check_source(source: Source) -> None:
@@ -80,7 +80,7 @@ def check_source(source: Source) -> None:
 
 
 def use(source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
-    """Run `body` on a connection from `source`. Return its result, or a coroutine if that is asynchronous.
+    """Run `body` on a connection from `source`. Return its result, or a coroutine for an async source.
 
     The connection is closed afterwards, unless it was open already.
     """
@@ -94,10 +94,10 @@ def use(source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]])
 
 
 def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database], bool]:
-    """Return an async context manager that yields a `Database`, and whether that is asynchronous.
+    """Return an async context manager that yields a `Database`, and whether it is asynchronous.
 
-    If it is not, the context manager never suspends. It closes the connection on exit, unless that was open
-    already.
+    For a synchronous database, the context manager never suspends. It closes the connection on exit unless
+    the connection was already open.
     """
     database = _recognize(source)
     if database is not None:
@@ -115,7 +115,7 @@ def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -
     if _is_scoped_session(handle):
         handle = handle()
     database = _recognize(handle)
-    if database is None:  # a cursor of Django or of another driver
+    if database is None:  # a Django or driver cursor
         owners = (getattr(handle, name, None) for name in _CURSOR_OWNERS)
         database = _recognize(next((owner for owner in owners if owner is not None), None))
     if database is None:
@@ -144,7 +144,7 @@ async def _kept(database: Database) -> AsyncIterator[Database]:
 
 @asynccontextmanager
 async def _reopenable(source: Source, opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
-    """Yield the adapter for what `opener` has returned. It can exchange that connection for a new one."""
+    """Yield the adapter for the result of `opener`, set up so that it can replace its connection."""
     async with AsyncExitStack() as current:
 
         async def reopen() -> Any:
@@ -152,7 +152,7 @@ async def _reopenable(source: Source, opened: Any, opener: Callable[[], Any]) ->
             return await current.enter_async_context(_connection(opener()))
 
         connection = await current.enter_async_context(_connection(opened))
-        database = _known(connection)
+        database = _require_adapter(connection)
         database.source, database.reopen = source, reopen
         database.disconnects |= connection is opened and not database.is_asynchronous
         async with _kept(database):
@@ -161,7 +161,7 @@ async def _reopenable(source: Source, opened: Any, opener: Callable[[], Any]) ->
 
 @asynccontextmanager
 async def _connection(opened: Any) -> AsyncIterator[Any]:
-    """Yield the connection in what a source has returned, and then close it or give it back."""
+    """Yield the connection from a source's return value, then close or release it."""
     if hasattr(opened, "__aenter__"):
         async with opened as connection:
             yield connection
@@ -170,8 +170,8 @@ async def _connection(opened: Any) -> AsyncIterator[Any]:
         async with followed_by(lambda: completed(connection.close())):
             yield connection
     elif getattr(_recognize(opened), "is_thread_local", False):
-        yield opened  # `lambda: connections["billing"]` opens nothing, and Django's models go on using it
-    elif _recognize(opened) is None and hasattr(opened, "__enter__"):  # `pool.connection` of psycopg
+        yield opened  # `lambda: connections["billing"]` opens nothing, and Django's models keep using it
+    elif _recognize(opened) is None and hasattr(opened, "__enter__"):  # psycopg's `pool.connection`
         with opened as connection:
             yield connection
     else:
@@ -181,13 +181,13 @@ async def _connection(opened: Any) -> AsyncIterator[Any]:
 
 def _opener(source: Source) -> Callable[[], Any]:
     """Return a function that returns a connection, or a context manager or awaitable that yields one."""
-    if inspect.isgeneratorfunction(source):  # `get_session`, as FastAPI's dependencies are written
+    if inspect.isgeneratorfunction(source):  # a FastAPI-style dependency such as `get_session`
         return contextmanager(source)
     if inspect.isasyncgenfunction(source):
         return asynccontextmanager(source)
     if _is_scoped_session(source):
         return partial(_async_scoped if inspect.iscoroutinefunction(source.close) else _scoped, source)
-    if hasattr(source, "getconn") and hasattr(source, "connection"):  # a pool of psycopg
+    if hasattr(source, "getconn") and hasattr(source, "connection"):  # a psycopg pool
         source = source.connection
     openers = (source, getattr(source, "connect", None), getattr(source, "acquire", None))
     opener: Callable[[], Any] | None = next(filter(callable, openers), None)
@@ -197,13 +197,13 @@ def _opener(source: Source) -> Callable[[], Any]:
 
 
 def _is_scoped_session(source: Source) -> bool:
-    """Return whether this is SQLAlchemy's registry of sessions, such as `db.session` in Flask-SQLAlchemy."""
+    """Return whether this is SQLAlchemy's session registry, such as `db.session` in Flask-SQLAlchemy."""
     return hasattr(source, "registry") and hasattr(source, "session_factory")
 
 
 @contextmanager
 def _scoped(registry: Any) -> Iterator[Any]:
-    """Yield the session that the caller uses too. If its open transaction was refused, it stays open."""
+    """Yield the session shared with the caller. If its open transaction was rejected, it stays open."""
     session = registry()
     try:
         yield session
@@ -222,7 +222,7 @@ async def _async_scoped(registry: Any) -> AsyncIterator[Any]:
             await session.close()
 
 
-def _known(connection: Any) -> Database:
+def _require_adapter(connection: Any) -> Database:
     database = _recognize(connection)
     if database is None:
         raise WrongUse(
@@ -232,11 +232,11 @@ def _known(connection: Any) -> Database:
 
 
 def _recognize(connection: Any) -> Database | None:
-    """Return the adapter for an open connection; None if `connection` is something else."""
+    """Return the adapter for an open connection, or None if `connection` is something else."""
     for kind in type(connection).__mro__:
         library = kind.__module__.partition(".")[0]
         if library in ("asyncpg", "django", "psycopg", "sqlalchemy"):  # import only the adapters in use
-            found: Database | None = import_module(f".{library}", __package__).recognize(connection)
-            return found
+            adapter: Database | None = import_module(f".{library}", __package__).recognize(connection)
+            return adapter
     recognized: Database | None = import_module(".dbapi", __package__).recognize(connection)
     return recognized

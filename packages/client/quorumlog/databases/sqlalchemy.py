@@ -1,9 +1,9 @@
 """The adapter for SQLAlchemy's connections and sessions, synchronous and asynchronous.
 
-The work runs in a savepoint, whose release a session announces like a commit. The service has not asked for
-that savepoint, so its listeners get each event once, as they would without it:
+The work runs in a savepoint, and a session reports releasing it as a commit. The service did not ask for that
+savepoint, so its listeners receive each event once, as they would without it:
 
-    before_commit  when the work has returned, before its changes are flushed
+    before_commit  when the work returns, before its changes are flushed
     after_commit   after the real commit, unless the work was rolled back
 """
 
@@ -40,7 +40,7 @@ _END_EVENTS: Final = ("before_commit", "after_commit", "after_rollback", "after_
 
 
 class Alchemy(Borrowed):
-    """A SQLAlchemy connection or session, which is also what the work gets.
+    """A SQLAlchemy connection or session, which is also passed to the work.
 
     All operations are written for the synchronous API, and go through `_run`.
     """
@@ -50,10 +50,10 @@ class Alchemy(Borrowed):
     def __init__(self, handle: Any) -> None:
         self._attach(handle)
         self._connection: Any = None
-        """The Connection of the current transaction. A session may have another one in the next."""
+        """The Connection of the current transaction. A session's next one may differ."""
         self._savepoint: Any = None
         self._is_work_kept: bool | None = None
-        """Whether the work of this transaction has succeeded; None if none has run."""
+        """Whether this transaction's work succeeded, or None if no work has run."""
         self._continued: Any = None
         """The session or connection whose transaction was continued for its settings."""
 
@@ -84,7 +84,7 @@ class Alchemy(Borrowed):
             # Listeners for `begin` and `checkout` may have run statements, which are part of the transaction.
             if is_in_transaction(self._driver_connection):
                 self._has_setup = self.is_postgres
-                if self.is_postgres and self.reopen is None:  # no new connection will repeat a checkout
+                if self.is_postgres and self.reopen is None:  # no new connection will rerun the checkout
                     self._settings = self._settings or await Settings.read(self)
                 if self.is_sqlite and await has_written(self, self._driver_connection):
                     return
@@ -97,7 +97,7 @@ class Alchemy(Borrowed):
             raise
 
     async def _continue_transaction(self) -> None:
-        """Take over a transaction that the source has begun for its settings."""
+        """Take over a transaction that the source began in order to apply its settings."""
         if isinstance(self._inner, Session) and (self._inner.new or self._inner.dirty or self._inner.deleted):
             raise WrongUse(UNCOMMITTED_WRITES)
         await self._connect()
@@ -107,11 +107,11 @@ class Alchemy(Borrowed):
             await refuse_writes(self, self._driver_connection)
         self._has_setup, self._continued = True, self._inner
         if self.is_mysql:
-            await self.execute("COMMIT")  # a rollback would lose a write that the server has not revealed
+            await self.execute("COMMIT")  # a rollback would lose a write that went undetected
         await self._lock_sqlite()
 
     def _check_not_bound_to_transaction(self) -> None:
-        """Raise WrongUse for a session whose `commit` would commit nothing, unless it is meant to."""
+        """Raise WrongUse for a session whose `commit` would commit nothing, unless that is intended."""
         bound = self._inner.bind if isinstance(self._inner, Session) else None
         if not isinstance(bound, sqlalchemy.Connection) or not bound.in_transaction():
             return
@@ -133,13 +133,13 @@ class Alchemy(Borrowed):
         self.is_postgres = self._connection.dialect.name == "postgresql"
 
     def _is_autocommit(self) -> bool:
-        """Return whether autocommit is on. asyncpg has no such mode, so SQLAlchemy's wrapper is asked too."""
+        """Return whether autocommit is on. asyncpg has no such mode, so check SQLAlchemy's wrapper too."""
         return is_autocommit(self._driver_connection) or (
             self.is_postgres and is_autocommit(self._connection.connection.dbapi_connection)
         )
 
     def _is_manual_sqlite(self) -> bool:
-        """Whether this is SQLite in the mode in which only an explicit BEGIN starts a transaction."""
+        """Return whether this is SQLite in a mode where only an explicit BEGIN starts a transaction."""
         return self.is_sqlite and self._driver_connection.isolation_level is None
 
     def _check_transactional(self) -> None:
@@ -164,7 +164,7 @@ class Alchemy(Borrowed):
             if not await is_open(self, self._driver_connection):
                 raise WrongUse(_AUTOCOMMIT)
 
-    # At its end, a session returns the connection to the pool. So the settings are restored before.
+    # A session returns its connection to the pool when the transaction ends, so restore the settings first.
 
     async def _commit(self) -> None:
         await self.release()
@@ -188,7 +188,7 @@ class Alchemy(Borrowed):
 
     @asynccontextmanager
     async def _autocommit(self) -> AsyncIterator[None]:
-        # Not through `execution_options`, which cannot be undone, and would replace the caller's.
+        # Avoid `execution_options`, which cannot be undone and would replace the caller's options.
         connection = self._connection.connection.dbapi_connection
         await self._run(lambda: self._connection.dialect.do_commit(self._connection.connection))
         await self._run(lambda: set_autocommit(connection, True))
@@ -212,7 +212,7 @@ class Alchemy(Borrowed):
         def select() -> list[tuple[Any, ...]]:
             connection = self._connection
             with ExitStack() as stack:
-                if connection.closed or connection.invalidated:  # a session has given it back
+                if connection.closed or connection.invalidated:  # the session released it
                     connection = stack.enter_context(connection.engine.connect())
                 elif not connection.in_transaction():
                     stack.callback(connection.rollback)
@@ -224,7 +224,7 @@ class Alchemy(Borrowed):
         check_encodable(self._driver_connection, values)
         text, bound = bind(self._connection.dialect.paramstyle, sql, tuple(values))
         try:
-            return self._connection.exec_driver_sql(text, bound)  # compiling it takes longer than the server
+            return self._connection.exec_driver_sql(text, bound)  # compiling would take longer than executing
         except IntegrityError as error:
             raise RowExists(str(error.orig)) from error
 
@@ -241,7 +241,7 @@ class Alchemy(Borrowed):
         with plain_statements(self._driver_connection):
             self._savepoint = await self._run(self._inner.begin_nested)
             if isinstance(self._inner, Session):
-                await self._run(self._inner.connection)  # it would send SAVEPOINT only when it is used
+                await self._run(self._inner.connection)  # SAVEPOINT is otherwise deferred until first use
 
     async def release_savepoint(self) -> None:
         with plain_statements(self._driver_connection):
@@ -251,9 +251,9 @@ class Alchemy(Borrowed):
 
     def _release_in_session(self) -> None:
         session = self._inner
-        with overridden(session, _nested_transaction=None):  # listeners may skip the events of savepoints
+        with overridden(session, _nested_transaction=None):  # listeners may ignore savepoint events
             session.dispatch.before_commit(session)
-        session.flush()  # its listeners may add some for the commit
+        session.flush()  # flush listeners may register commit listeners
         with overridden(session.dispatch, before_commit=_ignore, after_commit=_ignore):
             self._savepoint.commit()
 
@@ -270,7 +270,7 @@ class Alchemy(Borrowed):
             )
 
     def is_closed(self) -> bool:
-        return False  # its pool may close any connection. It marks a lost one in the exception instead
+        return False  # the pool may close any connection; a lost one is flagged on the exception
 
     def expire_objects(self) -> None:
         if isinstance(self._inner, Session):
@@ -283,7 +283,7 @@ class Alchemy(Borrowed):
         return super().why_not_shareable()
 
     async def do(self, work: Work) -> Any:
-        self._inner.commit = self._inner.rollback = _refuse
+        self._inner.commit = self._inner.rollback = _forbid
         try:
             return await super().do(work)
         finally:
@@ -301,17 +301,17 @@ class AsyncAlchemy(Alchemy):
 
 
 def _ignore(session: Session) -> None:
-    """Stands in for the listeners of an event."""
+    """Do nothing, in place of an event's listeners."""
 
 
-def _refuse() -> NoReturn:
+def _forbid() -> NoReturn:
     raise WrongUse(
         "the work must neither commit nor roll back: return to commit, or raise Refused to roll back"
     )
 
 
 def _synchronous(handle: Any) -> Any:
-    """Return what is behind an AsyncSession or AsyncConnection, whose module needs greenlet; else None."""
+    """Unwrap an AsyncSession or AsyncConnection, or return None. Importing them would need greenlet."""
     return getattr(handle, "sync_session", None) or getattr(handle, "sync_connection", None)
 
 

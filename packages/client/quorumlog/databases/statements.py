@@ -10,7 +10,7 @@ from .base import Database
 
 
 async def insert_rows(database: Database, table: str, rows: Sequence[Mapping[str, str | int]]) -> None:
-    """Insert rows that have the same columns, in this order and with one statement."""
+    """Insert rows with identical columns, in order, using one statement."""
     if not rows:
         return
     names = list(rows[0])
@@ -32,16 +32,16 @@ def markers(values: Sized) -> str:
 
 
 def listed(numbers: Iterable[int]) -> str:
-    """Return numbers as SQL, separated by commas. Drivers take longer for as many markers."""
+    """Return numbers as comma-separated SQL literals, which drivers handle faster than placeholders."""
     return ", ".join(str(int(number)) for number in numbers)
 
 
 @asynccontextmanager
 async def without_scans(database: Database) -> AsyncIterator[None]:
-    """Have PostgreSQL look up lists of keys in an index. If the block fails, roll the transaction back.
+    """Make PostgreSQL use an index for key lists. If the block fails, the caller must roll back.
 
-    It would scan a table that it takes for small, because that has no statistics or old ones. And a pooled
-    connection keeps such a plan while the table grows.
+    With missing or stale statistics, the planner assumes that the table is small and scans it, and a pooled
+    connection keeps that plan as the table grows.
     """
     if not database.is_postgres:
         yield

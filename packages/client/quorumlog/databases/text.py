@@ -1,4 +1,4 @@
-"""Makes sure that text reaches a database and returns unchanged, whatever its encoding and SQL mode."""
+"""Checks that text survives a round trip to the database, whatever its encoding and SQL mode."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _MYSQL_TEXT_BYTES: Final = 65_535
 
 
 def decoded(value: Any) -> Any:
-    """Return a column's value, with text as `str`. Some drivers return bytes, as psycopg for SQL_ASCII."""
+    """Return a column value with text as `str`. Some drivers return bytes, e.g. psycopg for SQL_ASCII."""
     if not isinstance(value, _BINARY):
         return value
     try:
         return value.decode()
     except UnicodeDecodeError:
-        return bytes(value)  # it is not text, such as the id of another program's XA transaction
+        return bytes(value)  # binary data, such as another program's XA id
 
 
 def _needs_check(values: Sequence[str | int]) -> bool:
@@ -49,13 +49,13 @@ def _needs_check(values: Sequence[str | int]) -> bool:
 async def checked(database: Database, values: Sequence[str | int]) -> AsyncIterator[None]:
     """Wrap one statement, and raise UnstorableText if the database rejects or changes one of its values.
 
-    Outside strict mode, MySQL replaces characters by `?` and truncates with only a warning. Two different
+    Outside strict mode, MySQL replaces characters with `?` and truncates with only a warning. Two different
     ids would become equal, and the second call would count as a duplicate.
     """
     if not (database.is_mysql or database.is_postgres) or not _needs_check(values):
         yield
         return
-    advice = await _advice(database)  # after an error, PostgreSQL would not answer
+    advice = await _advice(database)  # PostgreSQL would reject this query after an error
     try:
         if database.is_mysql and not await _arrives_intact(database, values):
             raise UnstorableText(advice)
@@ -91,14 +91,14 @@ async def _advice(database: Database) -> str:
 
 
 async def _arrives_intact(database: Database, values: Sequence[str | int]) -> bool:
-    """Return whether MySQL receives the characters that the values have."""
+    """Return whether the values' characters reach MySQL unchanged."""
     characters = "".join({each for value in values for each in str(value) if not each.isascii()})
     [(received,)] = await database._select("SELECT HEX(CONVERT(? USING utf8mb4))", (characters,))
     return bool(decoded(received).lower() == characters.encode().hex())
 
 
 def _is_encode_error(error: BaseException | None) -> bool:
-    """Return whether the driver could not encode a value. Some wrap that error in their own."""
+    """Return whether the driver could not encode a value. Some drivers wrap that error."""
     while error is not None and not isinstance(error, UnicodeEncodeError):
         error = error.__cause__
     return error is not None

@@ -28,24 +28,24 @@ def aiohttp_participant(
         @aiohttp_participant(connect)
         def take(cursor, count): ...
 
-    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
-    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
-    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
-    idempotent, and needs the table of `create_table`.
+    The function receives a cursor, connection or session in an open transaction, and the payload converted to
+    its annotated type. Its return value becomes the response. It must neither commit nor roll back. Raise
+    `Refused` to reject the work (409); after any other exception the coordinator retries. Idempotency comes
+    from a `Barrier`, so call `create_table` first.
 
-    Further parameters get the route's path parameters by name, and `request` gets the request.
+    Other parameters receive the route's path parameters by name, and `request` receives the request.
 
     Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`. With an asynchronous one, define the function with `async def`; otherwise
-            it runs in a thread.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+        connect: The service's database: a function that opens a connection, such as
+            `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg pool;
+            or `django.db.connection`. For an asynchronous database, define the function with `async def`;
+            otherwise it runs in a thread.
+        signing_secret: One or more secrets for verifying calls. Unverified calls get 401. Defaults to the
             environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
-        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
-            views is written below this decorator instead of above it.
+        TypeError: `connect` cannot give each request its own connection, or a route or view decorator is
+            applied below this decorator instead of above it.
         ValueError: A secret is empty or malformed.
     """
     return participant(connect, signing_secret, _view)
@@ -54,10 +54,10 @@ def aiohttp_participant(
 def aiohttp_check_back(connect: Source, *, signing_secret: Secrets = None) -> AiohttpView:
     """Return an aiohttp handler that answers check-backs.
 
-    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
-    the barrier's table whether the local transaction committed, or how an earlier call ended.
+    Route GET requests for the `check_back` URL of a `Message`, saga step or outbox message to it. It uses the
+    barrier table to report whether the local transaction committed, or the outcome of an earlier call.
 
-    The arguments and exceptions are those of `aiohttp_participant`.
+    The arguments and exceptions are the same as for `aiohttp_participant`.
     """
     return check_back(connect, signing_secret, _view)
 
@@ -73,10 +73,10 @@ def aiohttp_reservations(
 ) -> AiohttpView:
     """Return an aiohttp handler: a ready-made participant that reserves amounts from a column.
 
-    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
-    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
-    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
-    the transaction the same payload. It needs the tables of `reservations.create_table`.
+    Route POST requests to it, and use its URL for every call of a TCC transaction, saga or XA transaction.
+    The payload is `{"key": "apples", "amount": 3}`, and the call is refused if too little is left. To reserve
+    before the transaction starts, post to `?op=reserve` with `"reservation": NAME` in the payload, and give
+    the transaction the same payload. Call `reservations.create_table` first.
 
     Args:
         connect, signing_secret: As for `aiohttp_participant`.

@@ -1,4 +1,4 @@
-"""What the views of all frameworks share: one request, and the three ways to answer it.
+"""Framework-independent request handling for participants, check-backs and reservations.
 
 This module also detects decorators in the wrong order:
 
@@ -6,14 +6,14 @@ This module also detects decorators in the wrong order:
     @app.post("/take")
     def take(cursor, count): ...
 
-Here Flask would call the undecorated function, without a cursor, and nobody would notice before the first
-request. So the participant's decorator checks whether an app or router already routes to the function.
+Here Flask would call the undecorated function without a cursor, and the mistake would go unnoticed until the
+first request. The participant decorator therefore checks whether an app or router already routes to it.
 
-A decorator for views, such as `login_required`, belongs above the participant's too. Below it, it would be
-part of the work, which the barrier skips for duplicates, null compensations and XA decisions. Others, such as
-`transaction.atomic`, are meant to be part of the work, so only those that we recognize are reported.
-One that takes the request, or comes from a package for logins, is refused. A service's own one for Flask can
-only be suspected, and gets a warning.
+View decorators such as `login_required` also belong above the participant decorator. Below it they become
+part of the work, which the barrier skips for duplicates, null compensations and XA decisions. Other
+decorators, such as `transaction.atomic`, are meant to be part of the work, so only recognized view decorators
+are reported. One that takes the request or comes from an authentication package is an error. A service's own
+Flask decorator can only be detected heuristically, so it triggers a warning.
 """
 
 from __future__ import annotations
@@ -68,19 +68,19 @@ _FUNCTIONS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
     ("starlette.routing", "Router"): lambda router: _attributes(router.routes, "endpoint"),
     ("aiohttp.web", "RouteTableDef"): lambda table: _attributes(table, "handler"),
 }
-"""For the module and name of each class that holds routes: how to list their handlers."""
+"""Maps the module and name of each route container class to a function that lists its handlers."""
 
 _GUARD_PACKAGES: Final = frozenset(
     {"aiohttp_security", "flask_httpauth", "flask_jwt_extended", "flask_login", "slowapi", "starlette"}
 )
-"""Their decorators are for views, although the first parameter of their wrappers is not `request`."""
+"""Packages that provide view decorators whose wrappers do not take `request` first."""
 _REJECTIONS: Final = ("abort", "redirect", "Forbidden", "Unauthorized", 401, 403, 429)
-"""Names and constants with which a Flask decorator turns a request away."""
+"""Names and constants that suggest that a Flask decorator rejects requests."""
 
 
 @dataclass
 class Call:
-    """One request from the coordinator or an initiator, in terms that all frameworks share."""
+    """A framework-independent view of one request from the coordinator or an initiator."""
 
     query: Mapping[str, Any]
     body: bytes
@@ -89,11 +89,11 @@ class Call:
     bind: Callable[[Function], tuple[Roles, dict[str, Any]]] = lambda function: function.bind({})
     """Returns the roles of a function's parameters, and the values that the framework supplies."""
     read_exception: Callable[[Exception], tuple[int, str] | None] = lambda error: None
-    """Returns the status and text of one of the framework's HTTP exceptions, and None for any other."""
+    """Returns the status and text of a framework HTTP exception, or None for any other exception."""
     attempt: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Surrounds each run of the function. After a conflict, there are several."""
+    """Wraps each run of the function. A conflict causes additional runs."""
     is_committed: bool = field(default=False, init=False)
-    """Whether this call has run the function and committed its changes."""
+    """Whether this call ran the function and committed its changes."""
     _refusal: Exception | None = field(default=None, init=False)
 
     def respond(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
@@ -105,7 +105,7 @@ class Call:
     async def respond_on_loop(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in a thread, so that the event loop does not block.
 
-        An XA decision gets its own thread, because all pooled ones may wait for the locks that it releases.
+        An XA decision gets its own thread, since all pooled threads may be waiting for its locks.
         """
         if rejection := self._verify(secrets):
             return rejection
@@ -122,13 +122,13 @@ class Call:
         roles, named = self.bind(function)
 
         async def finish(start: Callable[[], Awaitable[Any]]) -> Any:
-            with self._working():
+            with self._translating_errors():
                 return await start()
 
         def work(handle: Any, payload: Any) -> Any:
             if inspect.iscoroutinefunction(function.work):
                 return finish(lambda: function.call(roles, handle, payload, named))
-            with self._working():
+            with self._translating_errors():
                 result = function.call(roles, handle, payload, named)
             return finish(lambda: result) if inspect.isawaitable(result) else result
 
@@ -146,13 +146,13 @@ class Call:
                 )
             except NotVerified as error:
                 return unauthorized(error)
-        else:  # its sender may sign all the same
+        else:  # the sender may sign anyway
             self.query = with_header_parameters(self.query, headers)
         return None
 
     @contextmanager
-    def _working(self) -> Iterator[None]:
-        """Keep an HTTP exception from telling the coordinator an outcome that the barrier did not record."""
+    def _translating_errors(self) -> Iterator[None]:
+        """Prevent an HTTP exception from reporting an outcome that the barrier did not record."""
         self._refusal = None
         try:
             with self.attempt():
@@ -174,14 +174,14 @@ class Call:
 
     def _checked(self, response: Response) -> Response:
         if response.status == 409 and self._refusal is not None:
-            raise self._refusal  # it is recorded now, and the framework renders it as usual
+            raise self._refusal  # now that it is recorded, let the framework render it as usual
         return response
 
 
 def participant(
     connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets, Function], View]
 ) -> Callable[[Participant], View]:
-    """Return the decorator of a participant. `adapt` makes the view of a framework."""
+    """Return a participant decorator. `adapt` builds the framework's view."""
     check_settings(connect, secrets)
 
     def decorate(work: Participant) -> View:
@@ -199,7 +199,7 @@ def participant(
 
 
 def copy_names(work: Participant, view: Callable[..., Any]) -> None:
-    """Name a view after its function. `functools.wraps` would also show frameworks its parameters."""
+    """Name a view after its function. `functools.wraps` would also expose its signature."""
     for name in ("__module__", "__name__", "__qualname__", "__doc__"):
         setattr(view, name, getattr(work, name, None) or getattr(view, name))
 
@@ -219,29 +219,29 @@ def reservations(
     view = adapt(
         lambda call, connect: answer_reservation(connect, column, call.query, call.body), connect, secrets
     )
-    view.__name__ = view.__qualname__ = column.name  # Flask needs a different one for each view
+    view.__name__ = view.__qualname__ = column.name  # Flask needs a unique name per view
     return view
 
 
 def check_settings(connect: Source, secrets: Secrets) -> None:
-    """Report a wrong database or a malformed secret when the service starts, and not at its first call."""
+    """Report an invalid database or secret at startup rather than on the first call."""
     check_source(connect)
     configured_keys(secrets)
 
 
 def check_order(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
-    """Raise TypeError if `work` is a view already. `scope` has the variables where it is decorated."""
+    """Raise TypeError if `work` is already a view. `scope` holds the variables at the decoration site."""
     _check_no_route(work, scope)
     for wrapper in _wrappers(work):
         module = wrapper.__globals__.get("__name__", "")
         takes_request = wrapper.__code__.co_varnames[: wrapper.__code__.co_argcount][:1] == ("request",)
-        is_harmless = module == "django.views.decorators.csrf"  # `csrf_exempt`, which the view is anyway
+        is_harmless = module == "django.views.decorators.csrf"  # `csrf_exempt`; the view is exempt anyway
         if (takes_request and not is_harmless) or module.partition(".")[0] in _GUARD_PACKAGES:
             raise TypeError(_misplaced(wrapper))
 
 
 def warn_of_guards(work: Callable[..., Any]) -> None:
-    """Warn if a decorator of `work` rejects requests. Flask's show that only in their code."""
+    """Warn if a decorator of `work` rejects requests. For Flask, only its bytecode reveals this."""
     for wrapper in _wrappers(work):
         code = wrapper.__code__
         constants = [part for each in code.co_consts for part in (each if type(each) is tuple else [each])]
@@ -250,7 +250,7 @@ def warn_of_guards(work: Callable[..., Any]) -> None:
 
 
 def _wrappers(work: Any) -> Iterator[FunctionType]:
-    """Yield the functions that decorators have put around a function, with or without `functools.wraps`."""
+    """Yield the decorator wrappers around a function, whether or not they use `functools.wraps`."""
     while work is not None:
         inner = getattr(work, "__wrapped__", None)
         if isinstance(work, FunctionType) and (inner or work.__code__.co_flags & inspect.CO_VARARGS):

@@ -1,8 +1,8 @@
 """Lets FastAPI supply the parameters of a participant's function, as it does for any endpoint.
 
-The endpoint's signature lists those parameters, so FastAPI resolves them before the barrier is asked: also
-for a duplicate, a null compensation or an XA decision. It lists no parameter with a plain default, and not
-the payload, since the barrier must record an invalid one as refused.
+The endpoint's signature lists those parameters, so FastAPI resolves them before the barrier runs, even for a
+duplicate, a null compensation or an XA decision. The signature omits parameters with plain defaults, and also
+the payload, since the barrier must record an invalid payload as refused.
 
 This module is imported on first use, and needs only Starlette.
 """
@@ -26,21 +26,21 @@ from ..databases import Source
 from .parameters import Function, Roles, is_required, is_scalar
 
 _CONTEXT: Final = {"request": HTTPConnection, "background_tasks": BackgroundTasks, "response": Response}
-"""What FastAPI supplies by type, but to one parameter only. The endpoint takes it, and passes it on."""
+"""Objects that FastAPI injects by type, but only into one parameter. The endpoint forwards them."""
 _MARKER_CALL: Final = re.compile(r"\b(Depends|Security|Header|Cookie|Query|Path)\(")
 
 
 class Dependencies:
-    """The parameters of one function, by who supplies them."""
+    """A function's parameters, grouped by what supplies them."""
 
     def __init__(self, function: Function, connect: Source) -> None:
         """Classify the parameters. Raises TypeError for a skipped dependency, or a missing handle."""
         self._function = function
         self._context: dict[str, str] = {}
-        """For each parameter that gets a part of the context, the key of that part."""
+        """Maps each parameter that receives a context object to that object's key."""
         self._marked: list[Parameter] = []
         self._handles: list[str] = []
-        """Parameters that depend on `connect`. They get the handle, whose transaction is the barrier's."""
+        """Parameters that depend on `connect`. They receive the handle for the barrier's transaction."""
         for each in function.parameters:
             if getattr(_marker(each), "dependency", None) is connect:
                 self._handles.append(each.name)
@@ -55,10 +55,10 @@ class Dependencies:
         """Path or query parameters. One may turn out to be the payload, so FastAPI sees them as optional."""
         taken = {each.name for each in (*self._marked, *self._plain)}
         self.names = {key: f"_{key}" if key in taken else key for key in _CONTEXT}
-        """For each part of the context, the name of the endpoint's parameter."""
+        """Maps each context key to the name of the endpoint's parameter."""
 
     def signature(self, guard: Callable[..., Any] | None) -> inspect.Signature:
-        """Return the signature that FastAPI is to see. If it has dependencies, `guard` is the first."""
+        """Return the signature to expose to FastAPI. If it has dependencies, `guard` comes first."""
         kinds = _CONTEXT | {"request": Request}
         parameters = [
             Parameter(self.names[key], Parameter.KEYWORD_ONLY, annotation=kinds[key]) for key in kinds
@@ -73,7 +73,7 @@ class Dependencies:
         return inspect.Signature(parameters, return_annotation=Response)
 
     def bind(self, context: Mapping[str, Any], solved: Mapping[str, Any]) -> tuple[Roles, dict[str, Any]]:
-        """Return the roles of the parameters, and the values of the others, given what FastAPI has solved."""
+        """Return the parameter roles and the remaining arguments, given the values that FastAPI resolved."""
         function, request = self._function, context["request"]
         self._check_solved(solved)
         roles = self._roles(request.path_params)
@@ -144,9 +144,9 @@ class Dependencies:
 
 
 def _fastapi(module: str, *names: str) -> tuple[type, ...]:
-    """Return classes of FastAPI; none in a program that has not imported it."""
-    found = sys.modules.get(f"fastapi.{module}")
-    return tuple(getattr(found, name) for name in names) if found else ()
+    """Return the named FastAPI classes, or () if the program has not imported FastAPI."""
+    imported = sys.modules.get(f"fastapi.{module}")
+    return tuple(getattr(imported, name) for name in names) if imported else ()
 
 
 def _is_a(annotation: Any, kind: type | tuple[type, ...]) -> bool:
@@ -157,7 +157,7 @@ def _is_a(annotation: Any, kind: type | tuple[type, ...]) -> bool:
 
 
 def _marker(parameter: Parameter, *kinds: str) -> Any:
-    """Return the `Depends(...)`, `Header(...)` or the like of a parameter, or None."""
+    """Return a parameter's marker, such as `Depends(...)` or `Header(...)`, or None."""
     if isinstance(parameter.default, _fastapi("params", *kinds or ("Depends", "Param"))):
         return parameter.default
     return _annotated_marker(parameter.annotation, *kinds)
@@ -177,7 +177,7 @@ def _has_other_handle(roles: Roles) -> bool:
 
 
 def _hidden_function(function: Function) -> str | None:
-    """Return the name of a function with dependencies that a decorator has wrapped without saying so."""
+    """Return the name of a function with dependencies that was wrapped without `functools.wraps`."""
     wrapper: Callable[..., Any] = inspect.unwrap(function.work)
     if not function.takes_any_position:
         return None

@@ -27,24 +27,24 @@ def django_participant(
         @django_participant(django.db.connection)
         def take(cursor, count): ...
 
-    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
-    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
-    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
-    idempotent, and needs the table of `create_table`.
+    The function receives a cursor, connection or session in an open transaction, and the payload converted to
+    its annotated type. Its return value becomes the response. It must neither commit nor roll back. Raise
+    `Refused` to reject the work (409); after any other exception the coordinator retries. Idempotency comes
+    from a `Barrier`, so call `create_table` first.
 
-    Further parameters get the route's path parameters by name, and `request` gets the request. The view is
-    exempt from CSRF protection, and from ATOMIC_REQUESTS for its database.
+    Other parameters receive the route's path parameters by name, and `request` receives the request. The view
+    is exempt from CSRF protection, and from ATOMIC_REQUESTS for its database.
 
     Args:
         connect: The service's database, which must be synchronous: `django.db.connection`, or
             `connections[alias]`; a function that opens a connection; or a SQLAlchemy engine or sessionmaker.
-            With one of Django's, the function can use models and `transaction.on_commit`.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+            With a Django connection, the function can use models and `transaction.on_commit`.
+        signing_secret: One or more secrets for verifying calls. Unverified calls get 401. Defaults to the
             environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
-        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
-            views is written below this decorator instead of above it.
+        TypeError: `connect` cannot give each request its own connection, or a route or view decorator is
+            applied below this decorator instead of above it.
         ValueError: A secret is empty or malformed.
     """
     return participant(connect, signing_secret, _view)
@@ -53,10 +53,10 @@ def django_participant(
 def django_check_back(connect: Source, *, signing_secret: Secrets = None) -> DjangoView:
     """Return a Django view that answers check-backs.
 
-    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
-    the barrier's table whether the local transaction committed, or how an earlier call ended.
+    Route GET requests for the `check_back` URL of a `Message`, saga step or outbox message to it. It uses the
+    barrier table to report whether the local transaction committed, or the outcome of an earlier call.
 
-    The arguments and exceptions are those of `django_participant`.
+    The arguments and exceptions are the same as for `django_participant`.
     """
     return check_back(connect, signing_secret, _view)
 
@@ -72,10 +72,10 @@ def django_reservations(
 ) -> DjangoView:
     """Return a Django view: a ready-made participant that reserves amounts from a column.
 
-    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
-    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
-    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
-    the transaction the same payload. It needs the tables of `reservations.create_table`.
+    Route POST requests to it, and use its URL for every call of a TCC transaction, saga or XA transaction.
+    The payload is `{"key": "apples", "amount": 3}`, and the call is refused if too little is left. To reserve
+    before the transaction starts, post to `?op=reserve` with `"reservation": NAME` in the payload, and give
+    the transaction the same payload. Call `reservations.create_table` first.
 
     Args:
         connect, signing_secret: As for `django_participant`.
@@ -131,7 +131,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
 
 
 def _roll_back_request(exempt: set[str]) -> None:
-    """Roll back what ATOMIC_REQUESTS holds in other databases, as Django would if it saw the exception."""
+    """Roll back ATOMIC_REQUESTS transactions in other databases, as Django would on an exception."""
     from django.db import connections
 
     for connection in connections.all(initialized_only=True):

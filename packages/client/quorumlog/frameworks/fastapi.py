@@ -33,26 +33,26 @@ def fastapi_participant(
         @fastapi_participant(engine)
         def take(connection, count: int, user: Annotated[User, Depends(logged_in)]): ...
 
-    The function gets a cursor, connection or session in an open transaction, and the payload, converted to
-    its annotation. Its result is the response. It must neither commit nor roll back. It may raise `Refused`
-    to reject the work (409); after any other exception the coordinator retries. A `Barrier` makes it
-    idempotent, and needs the table of `create_table`.
+    The function receives a cursor, connection or session in an open transaction, and the payload converted to
+    its annotated type. Its return value becomes the response. It must neither commit nor roll back. Raise
+    `Refused` to reject the work (409); after any other exception the coordinator retries. Idempotency comes
+    from a `Barrier`, so call `create_table` first.
 
     FastAPI supplies dependencies, the request, and path, query, header and cookie parameters, for every call.
-    A further parameter with a plain default keeps it: write `Query(default)` to let callers set it.
+    Other parameters with plain defaults keep them. Use `Query(default)` to let callers set one.
     Background tasks that the function adds run only if this call commits its work.
 
     Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`. A dependency that yields a session works too. With an asynchronous one,
-            define the function with `async def`; otherwise it runs in a thread.
-        signing_secret: One or more secrets with which calls must be signed. Others get 401. Defaults to the
+        connect: The service's database: a function that opens a connection, such as
+            `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg pool;
+            or `django.db.connection`. A dependency that yields a session also works. For an asynchronous
+            database, define the function with `async def`; otherwise it runs in a thread.
+        signing_secret: One or more secrets for verifying calls. Unverified calls get 401. Defaults to the
             environment variable QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
-        TypeError: `connect` cannot give each request its own connection, or the route or a decorator for
-            views is written below this decorator instead of above it.
+        TypeError: `connect` cannot give each request its own connection, or a route or view decorator is
+            applied below this decorator instead of above it.
         ValueError: A secret is empty or malformed.
     """
     return participant(connect, signing_secret, _view)
@@ -61,10 +61,10 @@ def fastapi_participant(
 def fastapi_check_back(connect: Source, *, signing_secret: Secrets = None) -> FastapiView:
     """Return a FastAPI or Starlette endpoint that answers check-backs.
 
-    Serve it for GET at the `check_back` URL of a `Message`, a saga step or an outbox message. It reports from
-    the barrier's table whether the local transaction committed, or how an earlier call ended.
+    Route GET requests for the `check_back` URL of a `Message`, saga step or outbox message to it. It uses the
+    barrier table to report whether the local transaction committed, or the outcome of an earlier call.
 
-    The arguments and exceptions are those of `fastapi_participant`.
+    The arguments and exceptions are the same as for `fastapi_participant`.
     """
     return check_back(connect, signing_secret, _view)
 
@@ -80,10 +80,10 @@ def fastapi_reservations(
 ) -> FastapiView:
     """Return a FastAPI or Starlette endpoint: a ready-made participant that reserves amounts from a column.
 
-    Serve it for POST, and use its URL for every call of a TCC transaction, saga or XA transaction. The
-    payload is `{"key": "apples", "amount": 3}`, and the call is refused if not enough is left. To reserve
-    before the transaction begins, post to `?op=reserve` with a `"reservation": NAME` in the payload, and give
-    the transaction the same payload. It needs the tables of `reservations.create_table`.
+    Route POST requests to it, and use its URL for every call of a TCC transaction, saga or XA transaction.
+    The payload is `{"key": "apples", "amount": 3}`, and the call is refused if too little is left. To reserve
+    before the transaction starts, post to `?op=reserve` with `"reservation": NAME` in the payload, and give
+    the transaction the same payload. Call `reservations.create_table` first.
 
     Args:
         connect, signing_secret: As for `fastapi_participant`.
@@ -116,7 +116,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         tasks = context.setdefault("background_tasks", BackgroundTasks())
         prototype = context.setdefault("response", Response())
         _check_decidable(request)
-        earlier = len(tasks.tasks)  # those of dependencies, which do not depend on the work
+        earlier = len(tasks.tasks)  # tasks added by dependencies are independent of the work
 
         @contextmanager
         def attempt() -> Iterator[None]:
@@ -134,7 +134,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             body,
             lambda: _head(request),
             lambda _: dependencies.bind(context, solved),
-            _read,
+            _read_exception,
             attempt,
         )
         source = _overridden(connect, request)
@@ -154,13 +154,13 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
 
 def _head(request: starlette.requests.Request) -> tuple[str, str, str, Mapping[str, str]]:
     """Return the method, the routed path, the root path and the headers. `request.url` depends on Host."""
-    scope = request.scope  # a request that a unit test has made may lack some of these
+    scope = request.scope  # a request built by a unit test may omit some keys
     headers: Mapping[str, str] = request.headers if "headers" in scope else {}
     return scope.get("method", ""), scope.get("path", ""), scope.get("root_path", ""), headers
 
 
 def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
-    """Return a dependency that verifies a call, so that no other one runs for a forged call."""
+    """Return a dependency that verifies a call, so that no other dependency runs for a forged call."""
     from starlette.exceptions import HTTPException
     from starlette.requests import Request
 
@@ -176,7 +176,7 @@ def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
     return verify
 
 
-def _read(error: Exception) -> tuple[int, str] | None:
+def _read_exception(error: Exception) -> tuple[int, str] | None:
     """Return the status and text of an HTTPException, and None for any other exception."""
     from starlette.exceptions import HTTPException
 
@@ -184,16 +184,16 @@ def _read(error: Exception) -> tuple[int, str] | None:
 
 
 def _overridden(connect: Source, request: starlette.requests.Request) -> Source:
-    """Return what the application's `dependency_overrides` put in the place of `connect`, or else that."""
+    """Return the application's `dependency_overrides` entry for `connect`, or `connect` itself."""
     overrides = getattr(request.scope.get("app"), "dependency_overrides", {})
     return next((override for original, override in overrides.items() if original is connect), connect)
 
 
 def _check_decidable(request: starlette.requests.Request) -> None:
-    """Refuse to prepare an XA branch whose decision FastAPI would reject. It would keep its locks forever."""
+    """Reject an XA branch whose decision FastAPI would reject, since it would keep its locks forever."""
     from starlette.exceptions import HTTPException
 
-    # Newer versions of FastAPI keep the dependencies of `include_router` apart from the route.
+    # Newer versions of FastAPI store `include_router` dependencies separately from the route.
     route = request.scope.get("fastapi", {}).get("effective_route_context") or request.scope.get("route")
     body = getattr(route, "body_field", None)
     if body is None or not body.field_info.is_required() or request.query_params.get("trans_type") != "xa":

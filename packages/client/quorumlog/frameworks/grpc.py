@@ -1,14 +1,13 @@
 """Participants and check-backs for grpcio, with or without asyncio.
 
-A method's response is recorded by the barrier as a JSON string, in base64. A duplicate gets these bytes, and
-a call without a recorded response an empty message. The type of the response is not known here, so both are
-sent as the unknown fields of an `Empty`, which protobuf writes out unchanged.
+The barrier records a method's response as a base64 JSON string. A duplicate gets those bytes, and a call
+without a recorded response gets an empty message. The response type is unknown here, so both are sent as the
+unknown fields of an `Empty`, which protobuf serializes unchanged.
 
-A signature covers the method's path and the request as it was sent. A method sees neither, so an interceptor
-passes them on.
+A signature covers the method's path and raw request. A method sees neither, so an interceptor supplies them.
 
-grpc.aio cancels a method when its call times out. Work that is slower than that would be rolled back on every
-attempt, so it runs in a task of its own, which outlives the call.
+grpc.aio cancels a method when its call times out. Work that is slower than the timeout would be rolled back
+on every attempt, so it runs in a separate task that outlives the call.
 """
 
 from __future__ import annotations
@@ -39,9 +38,9 @@ _CODES: Final = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 404: "NOT_FOUN
 """The gRPC code for each HTTP status. Any other is UNAVAILABLE."""
 _SIGNATURE: Final = "webhook-signature"
 _RECEIVED: Final[ContextVar[tuple[str, bytes]]] = ContextVar("received")
-"""The path and the request of the signed call that is being handled."""
+"""The path and raw request of the signed call being handled."""
 _WORKING: Final[set[asyncio.Task[Response]]] = set()
-"""The work of the `async def` methods, on all event loops."""
+"""The running tasks of `async def` methods, across all event loops."""
 
 
 def grpc_participant(
@@ -53,19 +52,19 @@ def grpc_participant(
             @grpc_participant(connect)
             def Take(self, cursor, request, context): ...
 
-    Before its request, the method gets a cursor, connection or session in an open transaction. It must
-    neither commit nor roll back. It returns its response, of up to 48,000 bytes, or None for an empty one. It
-    may raise `Refused` to reject the work (ABORTED); after any other exception the coordinator retries. A
-    `Barrier` makes it idempotent, and needs the table of `create_table`. The method runs to its end even if
-    the call times out or is cancelled, and the retry then gets the recorded response.
+    Before the request, the method receives a cursor, connection or session in an open transaction. It must
+    neither commit nor roll back. It returns a response of up to 48,000 bytes, or None for an empty one. Raise
+    `Refused` to reject the work (ABORTED); after any other exception the coordinator retries. Idempotency
+    comes from a `Barrier`, so call `create_table` first. The method runs to completion even if the call times
+    out or is cancelled, and the retry then gets the recorded response.
 
     Args:
-        connect: The service's database: a function that opens a connection, such as `lambda:
-            sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-            `django.db.connection`. With an asynchronous one, define the method with `async def`, and use
-            `grpc.aio`; otherwise it runs in a thread of either kind of server.
-        signing_secret: One or more secrets with which calls must be signed. Others get UNAUTHENTICATED. The
-            server then needs `grpc_signature_interceptor`. Defaults to the environment variable
+        connect: The service's database: a function that opens a connection, such as
+            `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg pool;
+            or `django.db.connection`. For an asynchronous database, use `async def` and `grpc.aio`; otherwise
+            the method runs in a thread, on either kind of server.
+        signing_secret: One or more secrets for verifying calls. Unverified calls get UNAUTHENTICATED.
+            Requires `grpc_signature_interceptor` on the server. Defaults to the environment variable
             QUORUMLOG_SIGNING_SECRET, if it is set.
 
     Raises:
@@ -90,8 +89,8 @@ def grpc_check_back(
         class Shop(ShopServicer):
             CheckBack = grpc_check_back(connect)
 
-    Name it as the `check_back` of a `Message` or a saga step. It reports from the barrier's table whether the
-    local transaction committed, or how an earlier call ended. Its request and its response are empty.
+    Use it as the `check_back` of a `Message` or saga step. It uses the barrier table to report whether the
+    local transaction committed, or the outcome of an earlier call. Its request and response are empty.
 
     Args:
         connect, signing_secret: As for `grpc_participant`.
@@ -107,7 +106,7 @@ def grpc_check_back(
 
 
 def grpc_signature_interceptor() -> Any:
-    """Return the interceptor that a server of `grpc` or `grpc.aio` needs to verify signed calls.
+    """Return the interceptor that a `grpc` or `grpc.aio` server needs to verify signed calls.
 
         server = grpc.server(threads, interceptors=[grpc_signature_interceptor()])
 
@@ -132,12 +131,12 @@ def grpc_signature_interceptor() -> Any:
 async def grpc_stop(server: Any, grace_s: float) -> None:
     """Stop a `grpc.aio` server, and wait for the work of participants and check-backs.
 
-    `server.stop` waits only for open calls, and not for work whose call has timed out. Work that is still
-    running when this returns is rolled back when the program ends, and the coordinator retries it.
+    `server.stop` waits only for open calls, not for work whose call timed out. Work that is still running
+    when this returns is rolled back when the program exits, and the coordinator retries it.
 
     Args:
-        server: A server of `grpc.aio`.
-        grace_s: The longest wait, for calls and work together.
+        server: A `grpc.aio` server.
+        grace_s: The maximum total wait for calls and work.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + grace_s
@@ -165,7 +164,7 @@ def _recording(handler: Any, details: Any) -> Any:
         try:
             return handler.unary_unary(request, context)
         finally:
-            _RECEIVED.reset(token)  # the thread goes on to other calls
+            _RECEIVED.reset(token)  # the thread is reused for other calls
 
     async def handle_on_loop(request: Any, context: Any) -> Any:
         _RECEIVED.set(received)  # each call has its own task
@@ -178,7 +177,7 @@ def _recording(handler: Any, details: Any) -> Any:
 def _method(
     work: Callable[..., Any] | None, connect: Source, secrets: Secrets, is_async: bool
 ) -> Callable[..., Any]:
-    """Return the method that runs `work`, or that answers check-backs if that is None."""
+    """Return the method that runs `work`, or that answers check-backs if `work` is None."""
 
     def method(*args: Any) -> Any:
         invocation = _Invocation(work, *args)
@@ -199,7 +198,7 @@ def _method(
 
 
 async def _shielded(responding: Coroutine[Any, Any, Response]) -> Response:
-    """Await work that goes on if the caller is cancelled."""
+    """Await work that continues even if the caller is cancelled."""
     task = asyncio.create_task(responding)
     _WORKING.add(task)
     task.add_done_callback(_WORKING.discard)
@@ -217,12 +216,12 @@ def _log_failure(task: asyncio.Task[Response]) -> None:
 
 
 class _Aborted(Exception):
-    """The work has chosen a status other than OK and ABORTED. The arguments are its code and message."""
+    """The work set a status other than OK or ABORTED. The arguments are the code and message."""
 
 
 class _Context:
-    """The context that the work gets. It holds a status back until the barrier has recorded the outcome, so
-    that work which reports an error is never committed."""
+    """The context passed to the work. It defers any status until the barrier has recorded the outcome, so
+    that work that reports an error is never committed."""
 
     def __init__(self, context: Any) -> None:
         self._context = context
@@ -260,10 +259,10 @@ class _Invocation:
         self._work = work
         *self._servicer, self._request, self._context = args
         self._responses: dict[str, Any] = {}
-        """What the work has returned, by its recorded form."""
+        """The responses returned by the work, keyed by their recorded form."""
 
     def call(self, secrets: Secrets) -> Call:
-        """Return the call in the terms of HTTP. Raises NotVerified."""
+        """Return the equivalent HTTP call. Raises NotVerified."""
         query: Mapping[str, Any]
         query, headers = from_metadata(self._context.invocation_metadata() or ())
         path, data = _RECEIVED.get(("", b""))
@@ -300,7 +299,7 @@ class _Invocation:
         return recorded
 
     def finish(self, response: Response) -> Any:
-        """Set the status that stands for an HTTP response, and return the message to send."""
+        """Set the status that corresponds to an HTTP response, and return the message to send."""
         content = json.loads(response.body)
         if response.status != 200:
             return self._end(_CODES.get(response.status, "UNAVAILABLE"), str(content["message"]))
@@ -315,7 +314,7 @@ class _Invocation:
 
         if (code, details) == ("ABORTED", "ONGOING"):  # would mean that it is still running
             details += "."
-        # Not `abort`, which in a thread of grpc.aio returns instead of raising.
+        # Avoid `abort`, which returns instead of raising in a grpc.aio thread.
         self._context.set_code(grpc.StatusCode[code])
         self._context.set_details(details[:DETAILS_CHARACTERS_MAX])
         return _message(b"")

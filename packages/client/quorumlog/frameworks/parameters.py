@@ -1,12 +1,12 @@
-"""Decides what each parameter of a participant's function gets.
+"""Binding of arguments to the parameters of a participant's function.
 
     @app.post("/shops/<shop>/take")
     @flask_participant(connect)
     def take(cursor, shop, count, unit="kg"): ...
 
-The framework supplies some by name, such as the path parameter `shop`. Of the rest, the first is the handle
-of the database, and the second the payload. Others keep their defaults, which no caller can override. The
-decorator does not see the route, so this is decided for each request.
+The framework supplies some parameters by name, such as the path parameter `shop`. The first remaining one
+receives the database handle, and the second the payload. The others keep their defaults, which callers cannot
+override. The decorator cannot see the route, so binding happens per request.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Function:
     """A participant's function, and its parameters."""
 
     def __init__(self, work: Callable[..., Any], local_names: Mapping[str, Any]) -> None:
-        """Inspect `work`, whose annotations may use the variables `local_names`."""
+        """Inspect `work`, whose annotations may use the variables in `local_names`."""
         self.work = work
         self.name = getattr(work, "__name__", type(work).__name__)
         parameters = signature_of(work).parameters.values()
@@ -50,12 +50,12 @@ class Function:
             for each in parameters
             if each.kind not in _VARIADIC
         ]
-        """An annotation is Any if it is missing, and a string if it uses a name that is not defined."""
+        """The named parameters. A missing annotation becomes Any, and an unresolvable one a string."""
         self.takes_any_position = any(each.kind is each.VAR_POSITIONAL for each in parameters)
         self.takes_any_keyword = any(each.kind is each.VAR_KEYWORD for each in parameters)
 
     def roles(self, supplied: Collection[str], path: Collection[str] = ()) -> Roles:
-        """Assign the parameters that are neither `supplied`, nor among the route's `path` parameters."""
+        """Assign roles to the parameters that are neither `supplied` nor route `path` parameters."""
         free = [each for each in self.parameters if each.name not in supplied]
         has_spare = sum(map(is_required, free)) > 2
         free = [
@@ -68,18 +68,18 @@ class Function:
         return Roles(handle, payload, [each for each in free if each is not handle and each is not payload])
 
     def type_of(self, parameter: Parameter) -> Any:
-        """Return a parameter's annotation, also if its names were defined after the function."""
+        """Return a parameter's annotation, even if its names were defined after the function."""
         is_resolved = not isinstance(parameter.annotation, str)
         return parameter.annotation if is_resolved else parameter_types(self.work)[parameter.name]
 
     def call(self, roles: Roles, handle: Any, payload: Any, named: Mapping[str, Any]) -> Any:
-        """Call the function. The handle and the payload go by position if they can, as decorators expect."""
+        """Call the function. The handle and payload are positional where possible, as decorators expect."""
         supplied = [(roles.handle, handle), (roles.payload, payload)]
-        own = {parameter.name: value for parameter, value in supplied if parameter is not None}
-        keywords = {**named, **own}
+        bound = {parameter.name: value for parameter, value in supplied if parameter is not None}
+        keywords = {**named, **bound}
         positional = []
         for each in self.parameters:
-            is_positional = each.kind is each.POSITIONAL_ONLY or self.takes_any_position or each.name in own
+            is_positional = each.kind is each.POSITIONAL_ONLY or self.takes_any_position or each.name in bound
             if each.kind is each.KEYWORD_ONLY or each.name not in keywords or not is_positional:
                 break
             positional.append(keywords.pop(each.name))
@@ -90,12 +90,12 @@ class Function:
     def bind(
         self, path: Mapping[str, Any], unnamed: Sequence[Any] = (), request: Any = None
     ) -> tuple[Roles, dict[str, Any]]:
-        """Return the roles of the parameters, and the values of those that the framework supplies.
+        """Return the parameter roles, and the arguments that the framework supplies.
 
         Args:
-            path: The keyword arguments of the view: path parameters, and what decorators above it add.
-            unnamed: Its positional arguments, such as the unnamed groups of a regular expression.
-            request: The framework's request, unless that is a global variable.
+            path: The view's keyword arguments: path parameters, and any added by outer decorators.
+            unnamed: The view's positional arguments, such as the unnamed groups of a regular expression.
+            request: The framework's request, unless it is a global.
         """
         named = {}
         if request is not None:
@@ -112,8 +112,8 @@ class Function:
     def from_path(self, roles: Roles, path: Collection[str]) -> list[str]:
         """Return the names of the path parameters that the function takes."""
         taken = {each.name for each in (roles.handle, roles.payload) if each is not None}
-        known = {each.name for each in self.parameters}
-        return [name for name in path if name not in taken and (name in known or self.takes_any_keyword)]
+        declared = {each.name for each in self.parameters}
+        return [name for name in path if name not in taken and (name in declared or self.takes_any_keyword)]
 
     def _is_request(self, parameter: Parameter, kind: type) -> bool:
         if parameter.name == "request" and parameter is self.parameters[0]:
@@ -126,7 +126,7 @@ def is_required(parameter: Parameter) -> bool:
 
 
 def is_scalar(annotation: Any) -> bool:
-    """Return whether a value with this annotation can be one part of a URL."""
+    """Return whether a value with this annotation can be a component of a URL."""
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
         return is_scalar(arguments[0])
@@ -139,7 +139,7 @@ def is_scalar(annotation: Any) -> bool:
 
 
 def _may_come_from_path(parameter: Parameter, position: int) -> bool:
-    """Return False for a handle or payload that only has the name of a path parameter, as `order: Order`."""
+    """Return False for a handle or payload that just shares a path parameter's name, e.g. `order: Order`."""
     if position == 0:
         return parameter.annotation is not Any and is_scalar(parameter.annotation)
     return position > 1 or isinstance(parameter.annotation, str) or is_scalar(parameter.annotation)
@@ -153,7 +153,7 @@ def _resolve(work: Callable[..., Any], annotation: Any, local_names: Mapping[str
     names = getattr(work, "__globals__", None) or getattr(type(work).__call__, "__globals__", {})
     annotated = SimpleNamespace(__annotations__={"value": annotation})
     try:
-        found = get_type_hints(annotated, names, {**local_names, **names}, include_extras=True)["value"]
-        return found.__value__ if type(found).__name__ == "TypeAliasType" else found
+        hint = get_type_hints(annotated, names, {**local_names, **names}, include_extras=True)["value"]
+        return hint.__value__ if type(hint).__name__ == "TypeAliasType" else hint
     except (AttributeError, NameError, SyntaxError, TypeError):
         return str(annotation)

@@ -5,9 +5,9 @@
     with outbox.Relay(connect): ...                           # delivers while the block runs
     with outbox.Consumer(connect, "kafka://orders", function=pay, name="billing"): ...  # behind a broker
 
-Delivery is at least once, and needs no coordinator. `find` says what became of a message, and `status`,
-`retry` and `drop` are for operators. `WorkflowClient.start_in_transaction` stores the start of a workflow as
-such a message. design/outbox.md follows one message through these folders, and states the invariants:
+Delivery is at least once and needs no coordinator. `find` reports a message's state, and `status`, `retry`
+and `drop` are for operators. `WorkflowClient.start_in_transaction` stores a workflow start as such a message.
+design/outbox.md follows one message through these packages and states the invariants:
 
     relay/     claims the due rows of the table, delivers them, and records the results
     consumer/  stores what a broker delivers as rows of its own table, and calls the service's function

@@ -19,7 +19,7 @@ STUCK_MAX: Final = 100
 _IS_UNREADABLE: Final = f"CASE WHEN url = '{UNREADABLE_URL}' THEN 1 ELSE 0 END"
 
 DROP_ROWS: Final = 1_000
-"""Unreadable rows that one transaction drops. Other writers of SQLite wait for it."""
+"""Unreadable rows dropped per transaction. On SQLite, other writers block meanwhile."""
 _DROP: Final = "UPDATE quorumlog_outbox SET state = 'dropped', is_open = 0, lease = '', due_unix_ms = ?"
 _KEPT_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "reverse_url", "failures_max")
 
@@ -27,12 +27,12 @@ _KEPT_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "re
 class Stuck(NamedTuple):
     """A pending message whose last attempt did not succeed. It blocks the later messages of its key.
 
-    If a consumer with the default `concurrency` has received it without a key, it blocks its partition.
+    A keyless message received by a consumer with the default `concurrency` blocks its whole partition.
 
     Attributes:
         id: The message id, for `retry` and `drop`.
-        key: Its ordering key, or "".
-        url: Its destination, with the values of its query masked.
+        key: The ordering key, or "".
+        url: The destination, with query values masked.
         state: "waiting" (for delivery), "asking" (checking back) or "reversing" (compensating).
         failures: The number of failed attempts in this state.
         reason: The last error.
@@ -53,9 +53,9 @@ class Status(NamedTuple):
 
     Attributes:
         waiting: The number of pending messages.
-        oldest_s: The age of the oldest one in seconds; 0 if there is none.
-        stuck: For each key, its oldest pending message whose last attempt did not succeed, oldest first. At
-            most 100: unreadable records are left out first.
+        oldest_s: The age of the oldest pending message in seconds, or 0 if there is none.
+        stuck: Each key's oldest pending message whose last attempt did not succeed, oldest first. Limited to
+            100, with unreadable records omitted first.
     """
 
     waiting: int
@@ -64,7 +64,7 @@ class Status(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """What `outbox list` prints."""
+    """The data that `outbox list` prints."""
 
     status: Status
     has_more_stuck: bool
@@ -86,8 +86,8 @@ def status(connection: Source) -> Status | Awaitable[Status]:
     async def read_status(database: Database) -> Status:
         return (await read_backlog(database)).status
 
-    found: Status | Awaitable[Status] = use(connection, read_status)
-    return found
+    result: Status | Awaitable[Status] = use(connection, read_status)
+    return result
 
 
 async def read_backlog(database: Database) -> Backlog:
@@ -101,7 +101,7 @@ async def _read(database: Database) -> Backlog:
         f" COUNT(CASE WHEN reason <> '' AND url = '{UNREADABLE_URL}' THEN 1 END)"
         " FROM quorumlog_outbox WHERE is_open = 1"
     )
-    key = "+message_key" if database.is_sqlite else "message_key"  # by that index, it reads rows at random
+    key = "+message_key" if database.is_sqlite else "message_key"  # the index would cause random reads
     firsts = await database.select(
         f"SELECT MIN(number) FROM quorumlog_outbox WHERE is_open = 1 AND reason <> '' GROUP BY {key}"  # noqa: S608
         f" ORDER BY MIN({_IS_UNREADABLE}), MIN(number) LIMIT {STUCK_MAX + 1}"
@@ -112,7 +112,7 @@ async def _read(database: Database) -> Backlog:
 
 
 async def _stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:
-    """Describe these rows. The oldest without a key in a partition has all later ones behind it."""
+    """Describe the given rows. A partition's oldest keyless row blocks all later rows."""
     # SQLite stores any bytes as text, and its driver would fail the whole query for one damaged row.
     texts = "message_key, url, check_back"
     if database.is_sqlite and await database.select("PRAGMA encoding") == [("UTF-8",)]:
@@ -121,20 +121,20 @@ async def _stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:
         f"SELECT number, id, {texts}, state, failures, reason FROM quorumlog_outbox"  # noqa: S608 - names
         f" WHERE number IN ({listed(numbers)}) AND is_open + 0 = 1 AND reason <> '' ORDER BY number"
     )
-    found, blockers = {}, dict[str, int]()
+    details, blockers = {}, dict[str, int]()
     for row in rows:
         number, message_id, key, url, check_back, state, failures, reason = map(_readable, row)
         key = "" if key == message_id else key
-        found[number] = (message_id, key, shown_url(url, check_back), state, failures, redact(reason))
+        details[number] = (message_id, key, shown_url(url, check_back), state, failures, redact(reason))
         if (metadata := Metadata.parse(check_back)).keyless:
             blockers.setdefault(partition_prefix(metadata.partition), number)
     behind = await _behind_in_keys(database, numbers) | await _behind_in_partitions(database, blockers)
-    return [Stuck(*fields, behind.get(number, 0)) for number, fields in found.items()]
+    return [Stuck(*fields, behind.get(number, 0)) for number, fields in details.items()]
 
 
 async def _behind_in_keys(database: Database, numbers: Sequence[int]) -> dict[int, int]:
     """Count the later messages of each row's key."""
-    join = "CROSS JOIN" if database.is_sqlite else "JOIN"  # which keeps SQLite from beginning with `later`
+    join = "CROSS JOIN" if database.is_sqlite else "JOIN"  # stops SQLite from scanning `later` first
     counts = await database.select(
         f"SELECT stuck.number, COUNT(*) FROM quorumlog_outbox stuck {join} quorumlog_outbox later"  # noqa: S608
         " ON later.is_open = 1 AND later.message_key = stuck.message_key AND later.number > stuck.number"
@@ -144,7 +144,7 @@ async def _behind_in_keys(database: Database, numbers: Sequence[int]) -> dict[in
 
 
 async def _behind_in_partitions(database: Database, blockers: Mapping[str, int]) -> dict[int, int]:
-    """Count the later messages of each row's partition. `blockers` has the rows by their prefixes."""
+    """Count the later messages in each row's partition. `blockers` maps partition prefixes to rows."""
     counts: dict[int, int] = {}
     for length, group in groupby(sorted(blockers, key=len), len):
         prefixes = list(group)
@@ -172,16 +172,16 @@ def retry(connection: Source, message_id: str, *, dropped: bool = False) -> bool
     Args:
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         message_id: The id that `add` returned, or that `status` lists.
-        dropped: Also reopen the message if it was dropped. It goes behind the pending messages of its key,
-            and still takes effect only once. One that is unreadable, or whose reversal had begun, stays
-            dropped.
+        dropped: Also reopen the message if it was dropped. It is queued behind the pending messages of its
+            key, and still takes effect only once. A message that is unreadable, or whose reversal had
+            started, stays dropped.
 
     Returns:
         Whether the message is pending now.
     """
 
     async def make_due(database: Database) -> bool:
-        """Make the message due now, unless it is leased: then an attempt is in flight already."""
+        """Make the message due now, unless it is leased and thus already in flight."""
         if dropped:
             await _reopen(database, message_id)
         await database.execute(
@@ -223,24 +223,24 @@ def drop(connection: Source, message_id: str) -> bool | Awaitable[bool]:
 def drop_unreadable(connection: Source, consumer: str) -> Any:
     """Abandon the unreadable records of a consumer. Return their number, or an awaitable of it.
 
-    It begins with the newest row, so it ends although more arrive. And if it is interrupted, a record of
-    several rows still has its first, which `status` lists.
+    Rows are dropped newest first, so this terminates even while more arrive. If it is interrupted, a
+    multi-row record still has its first row, which `status` lists.
     """
     is_unreadable = f"is_open + 0 = 1 AND url = '{UNREADABLE_URL}'"
 
     async def drop_page(before: int, database: Database) -> tuple[int, int]:
-        """Return how many records were dropped, and where the next page ends; 0 if there is none."""
+        """Return the number of records dropped, and the next page's upper bound, or 0 if there is none."""
         await database.limit_lock_waits()
         rows = await database.select(
             f"SELECT number, id, reason FROM quorumlog_outbox WHERE number < ? AND {is_unreadable}"  # noqa: S608
             f" ORDER BY number DESC LIMIT {DROP_ROWS}",
             before,
         )
-        own = {number: reason for number, message_id, reason in rows if consumer_of(message_id) == consumer}
-        if own:
-            update = f"{_DROP} WHERE number IN ({listed(own)}) AND {is_unreadable}"
+        ours = {number: reason for number, message_id, reason in rows if consumer_of(message_id) == consumer}
+        if ours:
+            update = f"{_DROP} WHERE number IN ({listed(ours)}) AND {is_unreadable}"
             await database.execute(update, _expiry_ms())
-        return sum(map(bool, own.values())), rows[-1][0] if len(rows) == DROP_ROWS else 0
+        return sum(map(bool, ours.values())), rows[-1][0] if len(rows) == DROP_ROWS else 0
 
     async def drop_all(database: Database) -> int:
         total, before = 0, (1 << 63) - 1
@@ -253,19 +253,19 @@ def drop_unreadable(connection: Source, consumer: str) -> Any:
 
 
 def _expiry_ms() -> int:
-    """Return when the row of a message that is dropped now may be deleted."""
+    """Return the deletion time for a message that is dropped now."""
     return now_ms() + int(KEEP_S * 1000)
 
 
 async def _reopen(database: Database, message_id: str) -> None:
-    """Store a dropped message anew. Under its old number, it could run beside a later one of its key."""
+    """Reinsert a dropped message. Under its old number, it could run alongside a later one of its key."""
     dropped = "FROM quorumlog_outbox WHERE state = 'dropped'"
     query = f"SELECT number, {', '.join(_KEPT_COLUMNS)} {dropped} AND id = ?"
     for number, *values in await database.select(query, message_id):
         row = dict(zip(_KEPT_COLUMNS, values, strict=True))
         if row["url"] == UNREADABLE_URL or Metadata.parse(row["check_back"]).cause:
             continue
-        if await database.execute(f"DELETE {dropped} AND number = ?", number):  # or another has reopened it
+        if await database.execute(f"DELETE {dropped} AND number = ?", number):  # false if already reopened
             await insert(database, [row | {"may_have_arrived": 1}])
 
 

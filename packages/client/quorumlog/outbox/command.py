@@ -1,7 +1,7 @@
-"""The commands `quorumlog outbox ...`: run a relay or a consumer, look messages up, and retry or drop them.
+"""The `quorumlog outbox` commands, which run a relay or consumer, and look up, retry or drop messages.
 
-They also work without the server, as `python -m quorumlog outbox ...`, so they import nothing from its
-command line. `relay` and `consume` first wait for the database, and check its tables.
+They also work without the server, as `python -m quorumlog outbox ...`, so they import nothing from the
+server's CLI. `relay` and `consume` first wait for the database and check its tables.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from .table import FAILURES_MAX, use_database
 from .throttled_log import ThrottledLog, first_line
 
 Resolve: TypeAlias = Callable[[Any], Any]
-"""Returns its argument, after awaiting it if that is awaitable."""
+"""Returns its argument, awaiting it first if it is awaitable."""
 Command: TypeAlias = Callable[[argparse.Namespace, Source, Resolve], "str | None"]
 """Runs a command. Returns an error message if it was given an id or a key that it could not find."""
 
@@ -76,10 +76,10 @@ class _Parser(argparse.ArgumentParser):
 
 
 def main(arguments: Sequence[str], program: str) -> int:
-    """Run a command, and return the exit status. `program` is how users call it."""
+    """Run a command, and return the exit status. `program` is the name shown to users."""
     args = build_parser(program).parse_args(arguments)
     command = f"{program} {args.command}"
-    if args.run in (_relay, _consume):  # before the import of the source, which may set up logging
+    if args.run in (_relay, _consume):  # before importing the source, which may configure logging
         queue_standard_error(logging.Formatter(_LOG_FORMAT))
     try:
         source = load_source(args.source)
@@ -89,14 +89,14 @@ def main(arguments: Sequence[str], program: str) -> int:
     try:
         with (
             nullcontext() if args.run in (_relay, _consume) else redirect_stdout(output),
-            closing(asyncio.Runner()) as runner,  # one event loop, to which a pool's connections belong
+            closing(asyncio.Runner()) as runner,  # a single loop, since pooled connections are bound to it
         ):
             problem = args.run(args, source, partial(_resolve, runner))
     except _BadSetting as error:
         return _print_error(command, str(error), 2)
     except KeyboardInterrupt:
         return 130
-    except Exception as error:  # of any driver
+    except Exception as error:  # any driver's error
         if is_setup_mistake(error):
             return _print_error(command, f"{args.source}: {describe_mistake(error)}", 2)
         return _print_error(command, f"database error: {str(error) or type(error).__name__}", 1)
@@ -217,15 +217,15 @@ def _serve(new_relay: Callable[[], Relay], source: Source, requirements: Require
 
 
 def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
-    found, has_more, unreadable = resolve(use(source, read_backlog))
+    summary, has_more, unreadable = resolve(use(source, read_backlog))
     if args.json:
-        stuck = [each._asdict() for each in found.stuck]
+        stuck = [each._asdict() for each in summary.stuck]
         fields = {"stuck": stuck, "has_more_stuck": has_more, "unreadable": unreadable}
-        sys.stdout.write(json.dumps(found._asdict() | fields) + "\n")
+        sys.stdout.write(json.dumps(summary._asdict() | fields) + "\n")
         return
-    age = f", the oldest for {found.oldest_s:.0f} s" if found.waiting else ""
-    sys.stdout.write(f"{found.waiting} messages wait{age}\n")
-    for each in found.stuck:
+    age = f", the oldest for {summary.oldest_s:.0f} s" if summary.waiting else ""
+    sys.stdout.write(f"{summary.waiting} messages wait{age}\n")
+    for each in summary.stuck:
         key = f"key {each.key}, " if each.key else ""
         sys.stdout.write(
             f"{each.id}: {each.state}, {key}{each.failures} failures, {each.behind} behind it\n"
@@ -241,19 +241,19 @@ def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
 def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
     options = {name: getattr(args, name) for name in ("key", "consumer", "after", "limit")}
     try:
-        found: list[MessageInfo] = resolve(find(source, args.id, **options))
+        infos: list[MessageInfo] = resolve(find(source, args.id, **options))
     except ValueError as error:
         raise _BadSetting(error) from None
-    after = found[-1].number if len(found) == args.limit else None
-    is_missing = not found and not args.after and (args.id is not None or args.key is not None)
-    payloads: dict[int, str] = resolve(payloads_of(source, found)) if args.payload else {}
+    after = infos[-1].number if len(infos) == args.limit else None
+    is_missing = not infos and not args.after and (args.id is not None or args.key is not None)
+    payloads: dict[int, str] = resolve(payloads_of(source, infos)) if args.payload else {}
     if args.json:
-        messages = [each._asdict() for each in found]
+        messages = [each._asdict() for each in infos]
         if args.payload:
             messages = [each | {"payload": payloads.get(each["number"])} for each in messages]
         sys.stdout.write(json.dumps({"messages": messages, "next_after": after}) + "\n")
-    elif found:
-        sys.stdout.write(_table(found, payloads) + (f"next page: --after {after}\n" if after else ""))
+    elif infos:
+        sys.stdout.write(_table(infos, payloads) + (f"next page: --after {after}\n" if after else ""))
     elif not is_missing:
         sys.stdout.write("no messages\n")
     if not is_missing:
@@ -263,7 +263,7 @@ def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | N
 
 
 def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
-    """Return a line for each message, and below it one for its payload if that is given."""
+    """Format a table with a line per message, each followed by its payload if given."""
     rows = [["ID", "KEY", "STATE", "ATTEMPTS", "REASON"]]
     for each in messages:
         reason = ": ".join(filter(None, (each.cause, each.reason)))
@@ -306,7 +306,7 @@ def _resolve(runner: asyncio.Runner, result: Any) -> Any:
 
 
 class Requirements(NamedTuple):
-    """What a relay or a consumer needs of its database."""
+    """The database requirements of a relay or consumer."""
 
     tables: list[Table]
     async_driver: bool = False
@@ -315,7 +315,7 @@ class Requirements(NamedTuple):
 async def check_and_run(
     relay: Relay, source: Source, requirements: Requirements, stopped: asyncio.Event
 ) -> None:
-    """Run a relay or a consumer once its database answers. Raises what a mistake in the set-up causes."""
+    """Run a relay or consumer once its database responds. Setup errors are raised."""
     checking = asyncio.create_task(_until_usable(source, requirements))
     stopping = asyncio.create_task(stopped.wait())
     await asyncio.wait([checking, stopping], return_when=asyncio.FIRST_COMPLETED)

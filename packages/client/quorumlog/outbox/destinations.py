@@ -1,4 +1,4 @@
-"""The URLs of messages, and the names and sizes that each broker accepts."""
+"""Validation of message URLs, and of the names and sizes that each broker accepts."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ BROKERS: Final = ("topic", "kafka", "rabbitmq")
 """URL schemes that go through a broker, so that the relay never sees the consumer's response."""
 
 PAYLOAD_BYTES_MAX: Final = 1 << 20
-"""For any destination. RabbitMQ's own default is higher: 16 MiB since version 4, and 128 MiB before."""
+"""The limit for any destination. RabbitMQ's default is higher: 16 MiB since version 4, 128 MiB before."""
 TOPIC_REQUEST_BYTES_MAX: Final = 1 << 20
-"""The coordinator's limit for a request, in which the payload is a JSON string."""
+"""The coordinator's request size limit. The request embeds the payload as a JSON string."""
 KAFKA_BATCH_BYTES_MAX: Final = 1_048_588
-"""The default of a Kafka broker's `message.max.bytes`, which limits a record batch."""
+"""A Kafka broker's default `message.max.bytes`, which limits a record batch."""
 KAFKA_ID_HEADER: Final = "message-id"
 RABBITMQ_KEY_HEADER: Final = "message-key"
 
@@ -27,7 +27,7 @@ _KAFKA_TOPIC: Final = re.compile(r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}")
 _TOPIC_CHARACTERS_MAX: Final = 128
 _ROUTING_KEY_BYTES_MAX: Final = 255
 EXCHANGE: Final = re.compile(r"[a-zA-Z0-9_.:@#,/+ -]{0,127}")
-"""The names of exchanges that aio-pika can publish to."""
+"""Matches the exchange names that aio-pika can publish to."""
 
 
 def check_url(url: str) -> None:
@@ -99,7 +99,7 @@ def kafka_batch_bytes(message_id: str, key: str, payload: str) -> int:
 
 
 class TopicMessage(Transaction):
-    """The coordinator's transaction for a `topic://` message. The payload is passed on as it is stored."""
+    """The coordinator's transaction for a `topic://` message. The payload is forwarded as stored."""
 
     def __init__(self, message_id: str, url: str, payload: str) -> None:
         super().__init__(gid=message_id, check_back="")

@@ -1,7 +1,7 @@
 """The ids and keys of received messages: `ID@CONSUMER` and `KEY@CONSUMER`.
 
-Several consumers may share a table with each other, and with the producer. With the suffix, each processes a
-message behind its own barrier, and a key that is stuck for one blocks no other.
+Several consumers may share a table with each other and with the producer. The suffix gives each consumer its
+own barrier for a message, and keeps a key that is stuck for one consumer from blocking the others.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 CONSUMER_SCHEME: Final = "consumer://"
-"""The URL of a received message begins with this."""
+"""The URL scheme of received messages."""
 UNREADABLE_URL: Final = "unreadable://"
 """The URL of a received record that cannot be delivered."""
 
 _CHARACTERS_MAX: Final = 128
-"""The size of the columns."""
+"""The width of the id and key columns."""
 _CONSUMER: Final = re.compile(r"[a-zA-Z0-9._:/-]{1,63}")
-"""A SHA-256 digest in hex, an `@` and the longest name fill a column."""
+"""Valid consumer names. A hex SHA-256 digest, an `@` and the longest name exactly fill a column."""
 _UNESCAPED: Final = string.punctuation.replace("%", "")
 
 
@@ -34,18 +34,18 @@ def check_consumer(name: str) -> str:
 def consumer_url(name: str, source: str) -> str:
     """Return the URL of the messages that a consumer receives, such as `consumer://NAME/kafka/TOPIC`.
 
-    It has the source, since a service may use one name for several, each with its own handler.
+    The URL includes the source, since a service may use one name for several sources with different handlers.
     """
     return f"{CONSUMER_SCHEME}{name}/{quote(source.replace('://', '/', 1))}"
 
 
 def partition_name(url: str, number: int | None) -> str:
-    """Return a short name for a partition of the source in a consumer's URL. None is an unknown one."""
+    """Return a short name for a partition of the source in a consumer's URL. None means unknown."""
     return f"{sha256(url.encode()).hexdigest()[:16]}.{'' if number is None else number}"
 
 
 def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
-    """Percent-encode an id or a key, so that any database can store it. Hash it if that is too long."""
+    """Percent-encode an id or key so that any database can store it. Hash it if the result is too long."""
     encoded = quote(value, _UNESCAPED)
     return encoded if len(encoded) <= characters_max else sha256(value).hexdigest()
 
@@ -56,12 +56,12 @@ def with_consumer(value: bytes, consumer: str) -> str:
 
 
 def without_consumer(name: str) -> str:
-    """Return the id or the key that the producer gave a received message, or its digest if that is long."""
-    value, found, _ = name.rpartition("@")
-    return unquote(value) if found else name
+    """Return the producer's id or key for a received message, or its digest if it was too long."""
+    value, separator, _ = name.rpartition("@")
+    return unquote(value) if separator else name
 
 
 def consumer_of(message_id: str) -> str:
-    """Return the name of the consumer that has received a message; "" if the service has added it."""
-    _, found, consumer = message_id.rpartition("@")
-    return consumer if found else ""
+    """Return the name of the consumer that received a message, or "" if the service added it."""
+    _, separator, consumer = message_id.rpartition("@")
+    return consumer if separator else ""

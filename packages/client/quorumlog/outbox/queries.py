@@ -1,4 +1,4 @@
-"""Looks up what became of messages. Every query uses an index, so none scans the table."""
+"""Message lookups. Every query uses an index, so none scans the table."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ _PROCESSING_URLS: Final = ("http://", "https://", "topic://", CONSUMER_SCHEME)
 
 
 class MessageInfo(NamedTuple):
-    """What an outbox table knows about one message.
+    """The state of one message in an outbox table.
 
     Attributes:
-        number: Its position in the table. Pass the last one as `after` to get the next page.
-        id: Its id, for `retry` and `drop`. That is `ID@CONSUMER` for a message that a `Consumer` received.
-        key: Its ordering key, or "".
+        number: The position in the table. Pass the last one as `after` to get the next page.
+        id: The id, for `retry` and `drop`. A message received by a `Consumer` has the id `ID@CONSUMER`.
+        key: The ordering key, or "".
         consumer: The name of the `Consumer` that received it, or "" for a message that this service added.
-        url: Its destination, with the values of its query masked. For a received message, the participant's
-            URL when it was stored, or like `consumer://NAME/kafka/TOPIC` if its consumer had a function.
+        url: The destination, with query values masked. For a received message, this is the participant's URL
+            at the time it was stored, or `consumer://NAME/kafka/TOPIC` or similar for a function.
         state: "waiting"; "delivered" to a broker or to the cluster, which does not mean that it was
             processed; "processed"; "asking" whether it was processed; "reversing"; "reversed"; or "dropped".
-        attempts: The attempts to deliver it whose result was recorded.
-        cause: Why it is being reversed, or was: "refused", "failed" or "unknown". Otherwise "".
+        attempts: The number of delivery attempts whose result was recorded.
+        cause: Why it is or was being reversed: "refused", "failed" or "unknown". Otherwise "".
         reason: The consumer's text for a refusal, or else the last error. "" after a success.
         created_unix_s: When it was stored, in seconds since the Unix epoch.
     """
@@ -50,7 +50,7 @@ class MessageInfo(NamedTuple):
 
 
 class _Row(NamedTuple):
-    """The fields are columns of the table."""
+    """A table row. Field names are column names."""
 
     number: int
     id: str
@@ -101,8 +101,8 @@ def find(
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
         message_id: The id that `add` returned, or that `status` lists.
         key: The key that was passed to `add`.
-        consumer: Look for this id or key among the messages that the `Consumer` with this name has received.
-            By default, look among those that this service has added.
+        consumer: Search for the id or key among the messages received by the `Consumer` with this name. By
+            default, search the messages that this service added.
         after: The `number` of the last message of the previous page. By default, start at the beginning.
         limit: The page size, from 1 to 1,000. Defaults to 100.
 
@@ -128,12 +128,12 @@ def find(
         database.only_reads = True
         return [_info(row) for row in sorted(await transact(database, read))[:limit]]
 
-    found: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, query_rows)
-    return found
+    result: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, query_rows)
+    return result
 
 
 def payloads_of(connection: Source, messages: Sequence[MessageInfo]) -> Any:
-    """Return the stored payloads of messages by their numbers, or an awaitable of them."""
+    """Return the messages' stored payloads by number, or an awaitable of them."""
 
     async def read(database: Database) -> dict[int, str]:
         numbers = listed(each.number for each in messages)
@@ -144,7 +144,7 @@ def payloads_of(connection: Source, messages: Sequence[MessageInfo]) -> Any:
 
 
 def _as_stored(what: str, value: str | int | None, consumer: str) -> str:
-    """Return an id or a key as its column has it; "" for None."""
+    """Return an id or key in its stored form, or "" for None."""
     if value is None:
         return ""
     if not consumer or value == "":
@@ -161,10 +161,10 @@ async def _with_key(database: Database, key: str, after: int, limit: int) -> lis
     hint, condition, values = after_in_key(database, key, after)
     rows: dict[int, _Row] = {}
     for is_open in (1, 0):
-        found = await _select(
+        page = await _select(
             database, f"is_open = {is_open} AND {condition} LIMIT ?", *values, limit, hint=hint
         )
-        rows |= {row.number: row for row in found}
+        rows |= {row.number: row for row in page}
     return list(rows.values())
 
 

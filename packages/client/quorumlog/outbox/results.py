@@ -7,15 +7,15 @@ from typing import Final, NamedTuple
 
 
 class Verdict(Enum):
-    """What an attempt has shown. `next_state` in relay/leases.py says what follows."""
+    """The verdict of an attempt. `next_state` in relay/leases.py maps it to the message's next state."""
 
     SUCCEEDED = auto()
     REFUSED = auto()
-    """The consumer has said no. For a check-back: the message was not processed, and no longer can be."""
+    """The consumer refused. For a check-back: the message was not processed and no longer can be."""
     FAILED = auto()
     """The outcome is unknown, and the attempt counts towards `failures_max`."""
     DEFERRED = auto()
-    """The outcome is unknown, but not through the message's fault. The attempt does not count."""
+    """The outcome is unknown, but the message is not at fault. The attempt does not count."""
 
 
 class AttemptResult(NamedTuple):
@@ -23,15 +23,15 @@ class AttemptResult(NamedTuple):
     reason: str = ""
     was_sent: bool = True
     refusal: str = ""
-    """The consumer's own text, if it has refused."""
+    """The consumer's refusal message, if any."""
     error: BaseException | None = None
-    """What a consumer's function has raised, for the log."""
+    """The exception raised by a consumer's function, for the log."""
     place: str = ""
-    """Where the service's own code has raised that, as FILE:LINE."""
+    """Where the service's own code raised it, as FILE:LINE."""
     is_too_large: bool = False
-    """Whether a broker has refused the message for its size, and so works."""
+    """Whether a broker rejected the message as too large, which shows that the broker is working."""
     is_outage: bool = False
-    """Whether any other message would have fared the same, so that none should overtake this one."""
+    """Whether any other message would also have failed, so none should overtake this one."""
 
 
 SUCCESS: Final = AttemptResult(Verdict.SUCCEEDED)

@@ -1,4 +1,4 @@
-"""The reason for a reversal: how the message's row stores it, and how the compensation receives it."""
+"""Storage of a reversal's reason in the message's row, and its delivery to the compensation."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ _REASON_BYTES_MAX: Final = 900
 
 
 class Reversal(NamedTuple):
-    """Why a relay calls a `reverse` URL. Its handler gets this from `Reversal.from_request`.
+    """The reason that a relay called a `reverse` URL. A handler gets it from `Reversal.from_request`.
 
     Attributes:
         message_id: The id that `add` returned.
         cause: "refused" if the consumer refused the message, or "failed" if the relay gave up after failures.
-            "unknown" if the row of the message records no cause.
-        reason: The consumer's text for a refusal, with credentials masked, or how many attempts have failed.
+            "unknown" if the message's row records no cause.
+        reason: The consumer's text for a refusal, with credentials masked, or the number of failed attempts.
     """
 
     message_id: str
@@ -81,7 +81,7 @@ class Reversal(NamedTuple):
             if not url.startswith(("kafka://", "rabbitmq://")):
                 continue
             metadata = Metadata(cause=self.cause, reason=printable(self.reason), attempts=failures + 1)
-            # The row is still pending if the relay has missed the broker's acknowledgement.
+            # The row is still pending if the relay missed the broker's acknowledgement.
             await database.execute(
                 "UPDATE quorumlog_outbox SET state = 'reversed', check_back = ?, reason = ?, lease = '',"
                 " due_unix_ms = CASE WHEN is_open = 0 THEN due_unix_ms ELSE ? END, is_open = 0"
@@ -94,7 +94,7 @@ class Reversal(NamedTuple):
 
 
 def reversal_headers(metadata: Metadata) -> dict[str, str]:
-    """Return the header that `Reversal` reads. It leaves out the last error, which may be any HTML."""
+    """Return the header that `Reversal` reads. It omits the last error, which may be arbitrary HTML."""
     if not metadata.cause:
         return {}
     reason = metadata.reason.encode()[:_REASON_BYTES_MAX].decode(errors="ignore")
@@ -104,7 +104,7 @@ def reversal_headers(metadata: Metadata) -> dict[str, str]:
 
 
 def describe(metadata: Metadata) -> str:
-    """Return why a message is reversed, for the log and the column `reason`."""
+    """Return why a message is reversed, for the log and the `reason` column."""
     if metadata.cause in ("", UNKNOWN):
         return "the cause is unknown"
     return f"{metadata.cause}: {metadata.reason}".removesuffix(": ")

@@ -28,7 +28,7 @@ from .metadata import Metadata
 from .names import CONSUMER_SCHEME, consumer_of
 
 FAILURES_MAX: Final = 10
-"""The default limit of attempts. With their backoff, they take about ten minutes."""
+"""The default attempt limit. With backoff, these attempts take about ten minutes."""
 
 KEEP_S: Final = 7 * 24 * 3600.0
 """How long finished messages are kept, so that operators can inspect them."""
@@ -40,12 +40,12 @@ FINAL_STATES: Final = ("sent", "reversed", "dropped")
 
 PLAIN_BRANCH: Final = ("01", "action")
 REVERSIBLE_BRANCH: Final = ("00", "msg")
-"""The branch id and the operation by which a barrier knows a delivery. Only for "msg" is a refusal final."""
+"""The branch id and operation that identify a delivery to a barrier. A refusal is final only for "msg"."""
 
 REASON_CHARACTERS_MAX: Final = 300
 
 IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
-"""All columns of the index, or MySQL would sort."""
+"""Lists every column of the index, since MySQL would otherwise sort."""
 
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 _ESCAPES: Final = re.compile(
@@ -60,11 +60,11 @@ class Message(NamedTuple):
     """A message that a relay has claimed. The fields are columns of the table, except for `successors`."""
 
     number: int
-    """Orders the messages. Databases assign it before the commit, so a lower one may become visible later."""
+    """The sequence number. It is assigned before the commit, so a lower number may become visible later."""
     id: str
-    """The id by which the consumer recognizes a duplicate."""
+    """The id that the consumer uses for deduplication."""
     message_key: str
-    """Messages with the same key are delivered in order. One without a key has its id here."""
+    """The ordering key. Messages with the same key are delivered in order. Defaults to the id."""
     url: str
     payload: str
     check_back: str
@@ -76,18 +76,18 @@ class Message(NamedTuple):
     """Whether an attempt before this one may have reached the consumer."""
     lease: str
     reason: str = ""
-    """Why its last attempt did not succeed; "" before the first."""
+    """Why the last attempt did not succeed, or "" before the first attempt."""
     successors: tuple[Message, ...] = ()
-    """The next messages of its key or its partition, if they go in one delivery. Its lease covers them."""
+    """The next messages of its key or partition that share this delivery and its lease."""
 
     @property
     def is_new(self) -> bool:
-        """Whether no attempt of it is known."""
+        """Whether the message has no recorded attempt."""
         return self.state == WAITING and not self.reason
 
     @property
     def is_reversible(self) -> bool:
-        """Whether it may be given up. That is fixed when it is stored, since it selects the barrier's row."""
+        """Whether the message may be given up. Fixed when it is stored, since it selects the barrier row."""
         return bool(self.reverse_url) or self.metadata.reversible
 
     @property
@@ -123,8 +123,8 @@ def create_table(connection: Source) -> Awaitable[None] | None:
         connection: The database, as for `Barrier.call`. If it is asynchronous, await the result.
 
     Raises:
-        quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition cannot
-            work. If it exists, no privilege to create is needed. See docs/transactions/databases.md.
+        quorumlog.tables.UnusableTable: The table is missing and cannot be created, or its definition is
+            unusable. An existing table needs no CREATE privilege. See docs/transactions/databases.md.
     """
     return create(connection, OUTBOX)
 
@@ -170,20 +170,20 @@ def add(
             `rabbitmq://EXCHANGE/ROUTING-KEY`. RabbitMQ's names are percent-decoded.
         payload: The body, up to 1 MiB as JSON. Any JSON value, model or dataclass. The default, None, is sent
             as `{}`.
-        key: Messages with the same key are delivered in order. Update the row that the key stands for first:
-            its lock makes that order the order of the commits. Up to 128 characters without spaces. By
+        key: Messages with the same key are delivered in order. First update the row that the key refers to,
+            so that its lock makes this order match the commit order. Up to 128 characters without spaces. By
             default, the message is unordered.
-        reverse: The URL of a compensation for what you commit now. It gets the payload if the consumer
-            refuses, or after `failures_max` failures if the message was not processed. Only for HTTP
-            consumers: behind Kafka or RabbitMQ, the `Consumer` names it. By default there is none, and the
+        reverse: The URL of a compensation for what you are committing. It receives the payload if the
+            consumer refuses, or after `failures_max` failures if the message was not processed. Only for HTTP
+            consumers; with Kafka or RabbitMQ, set it on the `Consumer`. By default there is none, and the
             message is retried forever.
-        check_back: The consumer's URL that says whether it processed the message. Required with `reverse`,
+        check_back: The consumer's URL that reports whether it processed the message. Required with `reverse`,
             and not allowed without it.
         failures_max: Failed attempts before a message with `reverse` is given up. Defaults to 10, which take
             about ten minutes.
 
     Raises:
-        ValueError: An argument is invalid, the broker's defaults would refuse the name or the size, or
+        ValueError: An argument is invalid, the broker's defaults would reject the name or the size, or
             `connection` is in autocommit mode. Nothing was stored.
     """
     check_options(url, reverse, check_back, failures_max)
@@ -213,16 +213,16 @@ def store(
         "failures_max": failures_max,
     }
 
-    async def insert_it(database: Database) -> str:
+    async def insert_message(database: Database) -> str:
         await insert(database, [columns])
         return gid
 
-    added: str | Awaitable[str] = join(connection, insert_it)
+    added: str | Awaitable[str] = join(connection, insert_message)
     return added
 
 
 async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]) -> None:
-    """Insert messages in this order, with one statement. By default they are due at once."""
+    """Insert messages in this order, with one statement. By default they are due immediately."""
     now = now_ms()
     defaults: dict[str, str | int] = {
         "state": WAITING,
@@ -238,7 +238,7 @@ async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]
 
 
 def after_in_key(database: Database, key: str, number: int) -> tuple[str, str, list[str | int]]:
-    """Return how to select the rows of a key after a number, in order: a hint, a condition and its values."""
+    """Return the hint, condition and values that select a key's rows after `number`, in order."""
     # PostgreSQL and MySQL may otherwise scan the primary key, which is in the right order too.
     if database.is_postgres:
         condition = "(message_key, number) > (?, ?) AND message_key <= ? ORDER BY message_key, number"
@@ -248,7 +248,7 @@ def after_in_key(database: Database, key: str, number: int) -> tuple[str, str, l
 
 
 def oldest_of_key(database: Database) -> str:
-    """Return the SQL expression for the number of the oldest pending row with the key of the row `given`."""
+    """Return an SQL expression for the number of the oldest pending row with the same key as row `given`."""
     # With `=`, PostgreSQL may walk the primary key instead, and with `>=` MySQL scans. `>=` finds the oldest
     # row of the next key if this one has none.
     same_key = f"message_key {'>=' if database.is_postgres else '='} given.message_key"
@@ -278,7 +278,7 @@ def check_options(url: str, reverse: str, check_back: str, failures_max: int) ->
 
 
 def check_reversal(failures_max: int, *urls: str) -> None:
-    """Raise ValueError unless the limit is positive, and each URL is empty or one of HTTP."""
+    """Raise ValueError unless the limit is positive, and each URL is empty or an HTTP URL."""
     for each in filter(None, urls):
         split_url(each)
         check_url(each)
@@ -291,7 +291,7 @@ def trace_metadata(trace: TraceContext | None) -> Metadata:
 
 
 def shown_url(url: str, check_back: str) -> str:
-    """Return the URL that queries show, given these columns: for a received message, its participant's."""
+    """Return the URL to display for a row. For a received message, this is its participant's URL."""
     return redact_url((Metadata.parse(check_back).url or url) if url.startswith(CONSUMER_SCHEME) else url)
 
 
@@ -301,7 +301,7 @@ def printable(reason: str) -> str:
 
 
 def in_ascii(reason: str) -> str:
-    """Escape a reason for a database whose encoding lacks some of its characters."""
+    """Escape a reason for a database whose encoding cannot represent it."""
     return reason.encode("ascii", "backslashreplace").decode()
 
 
@@ -319,7 +319,7 @@ def run_transaction(
 
 
 def use_in_request_scope(connect: Source, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
-    """Run `body` on a connection that no other thread has. If that is asynchronous, await the result."""
+    """Run `body` on this thread's own connection. For an asynchronous database, await the result."""
     with request_scope():
         return use(connect, body)
 
@@ -341,12 +341,12 @@ async def use_database(
 
 
 def as_stored(text: str) -> str:
-    """Return valid JSON with an escape for each character that is not ASCII."""
-    return text if text.isascii() else _NON_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+    """Return valid JSON with every non-ASCII character escaped."""
+    return text if text.isascii() else _NON_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
 def as_sent(message: Message) -> str:
     """Return the body of a call. For a received message, it is never larger than the record was."""
     if not consumer_of(message.id) or message.metadata.verbatim:
         return message.payload
-    return _ESCAPES.sub(lambda found: json.loads(f'"{found[1]}"') if found[1] else found[0], message.payload)
+    return _ESCAPES.sub(lambda match: json.loads(f'"{match[1]}"') if match[1] else match[0], message.payload)

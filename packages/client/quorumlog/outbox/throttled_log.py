@@ -12,13 +12,13 @@ from .table import printable
 
 INTERVAL_S: Final = 60.0
 _SUBJECTS_MAX: Final = 100
-"""The most subjects that are logged in one interval."""
+"""The maximum number of subjects logged per interval."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
 
 def first_line(error: Exception) -> str:
-    """Describe an error of a database or a broker. Drivers quote values in the other lines."""
+    """Describe a database or broker error by its first line. Drivers quote values in the other lines."""
     text = redact(str(error).partition("\n")[0])
     return printable(f"{type(error).__name__}: {text}")
 

@@ -1,7 +1,6 @@
-"""The command `quorumlog tables`, which prints the DDL of the library's tables.
+"""The `quorumlog tables` command, which prints the DDL for the library's tables.
 
-It also works without the server, as `python -m quorumlog tables`, so it imports nothing from its command
-line.
+It also works without the server, as `python -m quorumlog tables`, so it does not import the server's CLI.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ examples:
 
 
 def main(arguments: Sequence[str], program: str) -> int:
-    """Run the command, and return the exit status. `program` is how users call it."""
+    """Run the command, and return the exit status. `program` is the name shown to users."""
     args = build_parser(program).parse_args(arguments)
     try:
         if args.dialect is None:

@@ -1,12 +1,12 @@
-"""What every `create_table` does: it creates what is missing, and checks what exists.
+"""The implementation of every `create_table`: create missing tables and validate existing ones.
 
-It reads the catalog first, because even CREATE ... IF NOT EXISTS needs the privilege to create, and may wait
-for open transactions. Workers that start together take no lock, which would not work alike in all databases
-and through connection poolers. Instead, a worker whose DDL fails reads the catalog again, and finds what the
-faster one has created.
+The catalog is read first, because even CREATE ... IF NOT EXISTS needs the CREATE privilege and may wait for
+open transactions. Workers that start together take no lock, since locks are not portable across databases and
+connection poolers. Instead, a worker whose DDL fails rereads the catalog and finds what the faster worker
+created.
 
-The definition of an existing table comes from the database's catalog. That needs no privilege beyond using
-the table, and does not wait for transactions that use it.
+An existing table's definition is read from the catalog, which needs no privilege beyond using the table and
+does not wait for transactions on it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .definitions import BARRIER, Table
 _MISSING: Final = frozenset(
     {
         1054,  # MySQL and MariaDB: no such column
-        1142,  # no privilege, which they also say of a table that does not exist
+        1142,  # no privilege, also reported for a table that does not exist
         1146,  # no such table
         "42703",  # PostgreSQL: no such column
         "42P01",  # no such table
@@ -34,14 +34,14 @@ logger = logging.getLogger("quorumlog.tables")
 
 
 class UnusableTable(RuntimeError):
-    """A table of the library is missing and cannot be created, or is defined in a way that cannot work.
+    """A library table is missing and cannot be created, or its definition is unusable.
 
-    The message says what to change in the database. No existing table or row was changed.
+    The message explains what to change in the database. No existing table or row was changed.
     """
 
 
 def create(source: Source, *tables: Table) -> Awaitable[None] | None:
-    """Make sure that the tables exist and can work. Returns a coroutine if the database is asynchronous.
+    """Ensure that the tables exist and are usable. Returns a coroutine if the database is asynchronous.
 
     Raises UnusableTable.
     """
@@ -61,7 +61,7 @@ def create(source: Source, *tables: Table) -> Awaitable[None] | None:
 
 
 def may_be_missing(database: Database, error: Exception) -> bool:
-    """Return whether a query's error may mean that its table is missing, or has other columns."""
+    """Return whether a query's error may mean that its table is missing, or has the wrong columns."""
     if database.is_sqlite:
         return "no such " in str(error)
     return not _MISSING.isdisjoint(database.error_codes(error))
@@ -76,7 +76,7 @@ async def _inspect(database: Database, table: Table) -> Existing | None:
 
 
 async def _create(database: Database, table: Table, *following: Table) -> Existing:
-    """Create a table and return it. If that is not possible, the advice covers the following ones too."""
+    """Create a table and describe it. On failure, the error's advice also covers the `following` tables."""
     failure = await _attempt(database, table.statements(_dialect(database)))
     existing = await _inspect(database, table)
     if existing is None:
@@ -89,7 +89,7 @@ async def _create(database: Database, table: Table, *following: Table) -> Existi
 
 
 def _problem(table: Table, existing: Existing) -> str | None:
-    """Return why an existing table cannot work, or None."""
+    """Return why an existing table is unusable, or None."""
     if missing := [column for column in table.columns if column not in existing.columns]:
         lack = f"it lacks the columns {', '.join(missing)}"
         if table is BARRIER and "create_time" in existing.columns:
@@ -138,14 +138,14 @@ async def _attempt(database: Database, statements: list[str]) -> Exception | Non
 
 
 async def _run(statements: list[str], database: Database) -> None:
-    """Run DDL statements with a lock timeout: while they wait for a table, its writers wait behind them."""
+    """Run DDL statements with a lock timeout: while they wait for a table, they block its writers."""
     await database.limit_lock_waits()
     for statement in statements:
         await database.execute(statement)
 
 
 def _dialect(database: Database) -> str:
-    """Return the dialect of the DDL. MariaDB understands that of MySQL."""
+    """Return the dialect of the DDL. MariaDB accepts MySQL's."""
     return "sqlite" if database.is_sqlite else "mysql" if database.is_mysql else "postgresql"
 
 
@@ -166,18 +166,18 @@ class Index(NamedTuple):
 
 
 class Existing(NamedTuple):
-    """What the catalog says about a table."""
+    """A table as described by the catalog."""
 
     columns: set[str]
     indexes: list[Index]
     """The indexes, including the primary key."""
     inexact: dict[str, str]
-    """The collation or type of each column that takes different strings, such as "a" and "A", as equal."""
+    """The collation or type of each column that treats different strings, such as "a" and "A", as equal."""
     engine_without_transactions: str = ""
 
 
 async def describe(database: Database, name: str) -> Existing | None:
-    """Return the table that the service is to use under this name, or None if it has to be created."""
+    """Describe the table that the service will use under this name, or return None if it must be created."""
     read = _sqlite if database.is_sqlite else _mysql if database.is_mysql else _postgresql
     return await read(database, name)
 
@@ -204,19 +204,19 @@ them. A schema that is first only because of the default "$user" does not."""
 
 
 async def _postgresql(database: Database, name: str) -> Existing | None:
-    # In this order, a table that is created in a later schema meanwhile is not taken for the tenant's own.
+    # In this order, a table created concurrently in a later schema is not mistaken for the tenant's.
     columns = dict(await database.select(_POSTGRESQL_COLUMNS, name))
     if not columns or await database.select(_POSTGRESQL_NEEDS_ITS_OWN, name):
         return None
     indexes = _indexes(await database.select(_POSTGRESQL_INDEXES, name))
-    return Existing(set(columns), indexes, {column: how for column, how in columns.items() if how})
+    return Existing(set(columns), indexes, {column: cause for column, cause in columns.items() if cause})
 
 
 async def _mysql(database: Database, name: str) -> Existing | None:
-    async def select(what: str, view: str, rest: str = "") -> list[tuple[Any, ...]]:
+    async def select(fields: str, view: str, suffix: str = "") -> list[tuple[Any, ...]]:
         return await database.select(
-            f"SELECT {what} FROM information_schema.{view}"  # noqa: S608 - only names
-            f" WHERE table_schema = DATABASE() AND table_name = ? {rest}",
+            f"SELECT {fields} FROM information_schema.{view}"  # noqa: S608 - only names
+            f" WHERE table_schema = DATABASE() AND table_name = ? {suffix}",
             name,
         )
 
@@ -253,11 +253,11 @@ async def _sqlite(database: Database, name: str) -> Existing | None:
     indexes = _indexes(part[:3] for part in parts)
     # An INTEGER PRIMARY KEY has no index of its own.
     indexes.append(Index(tuple(column for column, is_key in columns.items() if is_key), is_unique=True))
-    return Existing(set(columns), indexes, {column: how for *_, column, how in parts if how == "NOCASE"})
+    return Existing(set(columns), indexes, {column: coll for *_, column, coll in parts if coll == "NOCASE"})
 
 
 def _indexes(parts: Iterable[tuple[Any, ...]]) -> list[Index]:
-    """Group rows that have the name of an index, whether it is unique, and one of its columns."""
+    """Group rows of (index name, is unique, column) into indexes."""
     return [
         Index(tuple(column for *_, column in rows), bool(is_unique))
         for (_, is_unique), rows in groupby(parts, lambda part: part[:2])

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 DIALECTS: Final = ("postgresql", "mysql", "mariadb", "sqlite")
-"""The names that SQLAlchemy has in `dialect.name`, and Django in `connection.vendor`."""
+"""Dialect names, as in SQLAlchemy's `dialect.name` and Django's `connection.vendor`."""
 
 _MYSQL_TYPES: Final = {"BIGSERIAL": "BIGINT AUTO_INCREMENT", "LONGTEXT": "LONGTEXT"}
 _TYPES: Final = {
@@ -16,11 +16,11 @@ _TYPES: Final = {
     "mariadb": _MYSQL_TYPES,
     "sqlite": {"BIGSERIAL": "INTEGER", "LONGTEXT": "TEXT"},
 }
-"""The types whose names differ. SQLite may reuse the number of a deleted row, but a new row always gets a
-higher number than all that exist, which is enough to order them."""
+"""Type names that differ by dialect. SQLite may reuse a deleted row's number, but a new row always gets a
+higher number than every existing row, which is enough for ordering."""
 
 _MYSQL_OPTIONS: Final = "ENGINE=InnoDB ROW_FORMAT=DYNAMIC DEFAULT CHARSET=utf8mb4 COLLATE=utf8mb4_bin"
-"""A server's defaults may lack transactions, limit a key's column to 767 bytes, or ignore case."""
+"""Server defaults may be non-transactional, limit a key column to 767 bytes, or ignore case."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Table:
 
     name: str
     purpose: str
-    """What needs the table, for the command's help."""
+    """The features that need the table, for the command's help."""
     columns: Mapping[str, str]
     """The type of each column."""
     primary_key: tuple[str, ...]
@@ -125,17 +125,17 @@ RESERVATIONS: Final = Table(
 TABLES: Final = {table.name: table for table in (BARRIER, OUTBOX, RESERVATIONS)}
 
 NAMES: Final = tuple(TABLES)
-"""The names of all tables of the library."""
+"""The names of all the library's tables."""
 
 
 def ddl(dialect: str, *names: str) -> list[str]:
     """Return the SQL statements that create the library's tables and their indexes, for a migration.
 
-    The statements leave existing tables and their rows as they are. They have no semicolons.
+    The statements leave existing tables and their rows unchanged, and have no trailing semicolons.
 
     Args:
         dialect: "postgresql", "mysql", "mariadb" or "sqlite". SQLAlchemy's `dialect.name` and Django's
-            `connection.vendor` are such names.
+            `connection.vendor` can be passed directly.
         names: Any of "dtm_barrier", "quorumlog_outbox" and "quorumlog_reservations". By default, all.
 
     Raises:

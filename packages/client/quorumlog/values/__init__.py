@@ -1,10 +1,10 @@
 """The codec for all values: payloads, answers, outbox messages, and the arguments and results of workflows.
 
-Its rule: no receiver uses a wrong value. The wire is plain JSON without type tags, so annotations say what to
-convert it to. pydantic does the conversions, and is imported only for a value or an annotation that is more
-than JSON.
+It guarantees that a receiver never sees a wrong value. The wire format is plain JSON without type tags, so
+annotations determine the target types. pydantic does the conversions, and is imported only for a value or
+annotation that goes beyond JSON.
 
-The sender enforces the rule by decoding what it has encoded, and comparing. Begin with `codec.py`.
+The sender enforces the guarantee by decoding what it encoded and comparing. Start with `codec.py`.
 """
 
 from .._protocol.stored_text import join_stored, split_stored

@@ -1,4 +1,4 @@
-"""Decides which annotations need a conversion from JSON, and has pydantic build it."""
+"""Determines which annotations need conversion from JSON, and builds pydantic adapters for them."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 _JSON_TYPES: Final = (Any, object, None, NoneType, bool, int, float, str, list, tuple, dict, Ellipsis)
 _JSON_CONTAINERS: Final = (list, tuple, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
 _UNDEFINED: Final = (NameError, AttributeError)
-"""What evaluating an annotation raises if a name or a submodule is imported only under TYPE_CHECKING."""
+"""The errors from evaluating an annotation whose name or submodule is imported only under TYPE_CHECKING."""
 
 
 def adapter_for(annotation: Any) -> TypeAdapter[list[Any]] | None:
-    """Return pydantic's adapter for a *list* of the annotated type; None if JSON needs no conversion for it.
+    """Return a pydantic adapter for a *list* of the annotated type, or None if no conversion is needed.
 
-    An annotation that is only JSON, such as `dict[str, int]`, is not enforced. Neither is a class that
-    pydantic does not know. Raises TypeError for an annotation that pydantic knows, but cannot use.
+    A JSON-only annotation such as `dict[str, int]` is not enforced, nor is a class that pydantic does not
+    support. Raises TypeError for an annotation that pydantic recognizes but cannot use.
     """
     try:
         hash(annotation)
@@ -54,7 +54,7 @@ def _build(annotation: Any) -> TypeAdapter[list[Any]] | None:
         return None
     from pydantic import ConfigDict, PydanticSchemaGenerationError, PydanticUserError, TypeAdapter
 
-    # The list is there because pydantic accepts no configuration for a dataclass itself. A model has its own.
+    # Wrap in a list because pydantic accepts no config for a bare dataclass. A model has its own config.
     is_model = hasattr(annotation, "model_validate")
     config = None if is_model else ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
     try:
@@ -86,14 +86,14 @@ def _build_checker(annotation: Any) -> TypeAdapter[list[Any]] | None:
 
 
 def _for_pydantic(annotation: Any, enclosing: tuple[Any, ...]) -> Any:
-    """Replace the parts of an annotation that pydantic would reject or bypass. `enclosing` contain it."""
+    """Replace the parts of an annotation that pydantic would reject or bypass. `enclosing` stops cycles."""
     from pydantic import BeforeValidator
 
     if is_typeddict(annotation) and sys.version_info < (3, 12) and annotation not in enclosing:
         with suppress(*_UNDEFINED):
             return _backported(annotation, (*enclosing, annotation))
     if isinstance(annotation, type) and overrides(annotation, "model_validate"):
-        model: Any = annotation  # a table of SQLModel is validated by nothing else
+        model: Any = annotation  # nothing else validates a SQLModel table
         return Annotated[model, BeforeValidator(model.model_validate)]
     origin, parts = get_origin(annotation), get_args(annotation)
     new = tuple(_for_pydantic(part, enclosing) for part in parts)
@@ -104,7 +104,7 @@ def _for_pydantic(annotation: Any, enclosing: tuple[Any, ...]) -> Any:
 
 
 def _backported(typed_dict: Any, enclosing: tuple[Any, ...]) -> Any:
-    """Return a copy of a TypedDict. Before Python 3.12, pydantic accepts only that of typing_extensions."""
+    """Copy a TypedDict. Before Python 3.12, pydantic accepts only the typing_extensions version."""
     import typing_extensions  # a dependency of pydantic
 
     fields = {}
@@ -116,12 +116,12 @@ def _backported(typed_dict: Any, enclosing: tuple[Any, ...]) -> Any:
 
 
 def overrides(kind: type, method: str) -> bool:
-    """Return whether a class has its own version of a method of pydantic's models."""
+    """Return whether a class overrides a pydantic model method."""
     return hasattr(kind, method) and not getattr(kind, method).__module__.startswith("pydantic.")
 
 
 def _is_json(annotation: Any, enclosing: tuple[Any, ...]) -> bool:
-    """Return whether an annotation describes only JSON. `enclosing` has those that contain it."""
+    """Return whether an annotation describes only JSON. `enclosing` holds its parents."""
     if annotation in (*_JSON_TYPES, *enclosing) or isinstance(annotation, str | ForwardRef | TypeVar):
         return True
     origin, parts = get_origin(annotation), get_args(annotation)
@@ -164,5 +164,5 @@ def has_model(annotation: Any) -> bool:
 
 
 def name_of(annotation: Any) -> str:
-    """Return an annotation as a message shows it."""
+    """Format an annotation for an error message."""
     return annotation.__name__ if isinstance(annotation, type) else str(annotation)

@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 Value = TypeVar("Value")
 
 UNKNOWN: Final[Any] = object()
-"""The annotation of a receiver in another service, which the sender cannot see."""
+"""A sentinel for the annotation of a receiver in another service, which the sender cannot see."""
 
 _INTEGER_DIGITS_MAX: Final = 100
 _FAULTS_MAX: Final = 5
 _EXTRA: Final = ("extra_forbidden", "unexpected_keyword_argument")
 """pydantic's errors for a field that a model or a dataclass does not have."""
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
-"""JSON does not change values of exactly these classes."""
+"""The exact classes whose values survive JSON unchanged."""
 _STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
 _MASK: Final = "**********"
-"""What pydantic writes for a secret."""
+"""The mask that pydantic writes for a secret."""
 _COMPUTED: Final = (
     "%s is sent with its computed fields, which a receiver that validates it with this class refuses. For"
     ' that one, send `model.model_dump(mode="json", round_trip=True)`, or set extra="ignore" in the class'
@@ -48,21 +48,21 @@ logger = logging.getLogger("quorumlog")
 
 
 def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
-    """Return a value as JSON. Raises NotStorable, which names it as `what`, if a wrong value would arrive.
+    """Encode a value as JSON. Raises NotStorable, naming it `what`, if it would not arrive intact.
 
-    `annotation` is the one with which `from_json` will read it. Unless that converts the value, a model is
-    sent in its own JSON form, and any other object must survive with its own class as the annotation.
+    `annotation` is what `from_json` will decode it with. If that does not convert the value, a model is sent
+    in its own JSON form, and any other object must round-trip with its own class as the annotation.
     """
     return _to_json(value, what, annotation, _Encoder)
 
 
 def to_exact_json(value: Any, what: str) -> str:
-    """Return JSON from which models are restored too. Journals have hashes of it, so it is fixed."""
+    """Return JSON that also round-trips models. Journals store its hash, so the output must not change."""
     return _to_json(value, what, UNKNOWN, _ExactEncoder)
 
 
 def to_text(plain: Any) -> str:
-    """Return `json.dumps(plain)`, but raise ValueError for what other programs could not read or store."""
+    """Like `json.dumps`, but raise ValueError for data that other programs could not read or store."""
     text = _STRICT_JSON.encode(plain)
     if "\\ud" in text:  # perhaps a lone surrogate
         json.dumps(plain, ensure_ascii=False).encode()
@@ -70,7 +70,7 @@ def to_text(plain: Any) -> str:
 
 
 def masks_in(value: Any) -> set[str]:
-    """Return the texts that pydantic may write for the secrets in a value. Empty if it has none."""
+    """Return the masks that pydantic may write for a value's secrets, if it has any."""
     secrets = [part for _, part in walk(value) if hasattr(type(part), "get_secret_value")]
     return {mask for each in secrets if each.get_secret_value() for mask in (_MASK, str(each) or _MASK)}
 
@@ -111,20 +111,20 @@ def _refusal(path: str, reason: str) -> NotStorable:
 
 
 class _ExactEncoder:
-    """Converts a value to what `json.dumps` accepts. Each object gets a form that its class reads back."""
+    """Converts a value for `json.dumps`, giving each object a form that its class can read back."""
 
     def __init__(self, annotation: Any) -> None:
         self._by_name = annotation is not UNKNOWN or None
         """`from_json` reads a model's fields by their names. Other receivers may know only their aliases."""
         self._is_checked_later = annotation is not UNKNOWN and is_converted(annotation)
-        """Whether an annotation decides. It may say more than an object's class, as `Page[Item]` does."""
+        """Whether the annotation is checked later. It may be narrower than the class, like `Page[Item]`."""
 
     def encode(self, value: Any, path: str) -> Any:
         if value is None or isinstance(value, str | int | float):
             return value
         if isinstance(value, list | tuple):
             return [self.encode(item, f"{path}[{index}]") for index, item in enumerate(value)]
-        if isinstance(value, set | frozenset):  # sorted, so that every process gives the same text
+        if isinstance(value, set | frozenset):  # sorted, so that every process produces the same text
             return sorted((self.encode(item, f"{path}[...]") for item in value), key=json.dumps)
         if isinstance(value, Mapping):
             items = {self._key(key, path): self.encode(item, f"{path}[...]") for key, item in value.items()}
@@ -143,7 +143,7 @@ class _ExactEncoder:
         return self._readable_form(value, path)[0]
 
     def _readable_form(self, value: Any, path: str) -> tuple[Any, dict[str, Any]]:
-        """Return the first form that an object's class reads back, and its options. Names precede aliases."""
+        """Return the first form that round-trips through the class, and its options. Names go first."""
         kind = type(value)
         if adapter_for(kind) is None:
             unknown = f"pydantic does not know the class {kind.__name__}, or one of its fields"
@@ -172,7 +172,7 @@ class _ExactEncoder:
 
 
 class _Encoder(_ExactEncoder):
-    """Gives a model its own JSON form, also if that leaves fields out, or its class cannot read it."""
+    """An encoder that keeps a model's own JSON form, even if it omits fields or does not round-trip."""
 
     def _object(self, value: Any, path: str) -> Any:
         if self._is_checked_later or not hasattr(type(value), "model_dump"):
@@ -183,17 +183,17 @@ class _Encoder(_ExactEncoder):
             return self._checked_own_form(value, path)
         if not options.get("round_trip"):
             return plain
-        own = _dump(value, path, by_alias=options["by_alias"])  # with the computed fields
+        full = _dump(value, path, by_alias=options["by_alias"])  # with the computed fields
         with suppress(InvalidValue):
-            received = from_json(json.dumps(own), type(value))
+            received = from_json(json.dumps(full), type(value))
             if all(is_model(each.sent) for each in differences(value, received)):  # at most extra fields
                 if self._by_name is None:
-                    _warn_if_refused(own, type(value))
-                return own
+                    _warn_if_refused(full, type(value))
+                return full
         return plain
 
     def _checked_own_form(self, model: Any, path: str) -> Any:
-        """Return the form of a model that its class does not read back, unless it has a wrong value."""
+        """Return the form of a model that does not round-trip, unless it would deliver a wrong value."""
         plain = _dump(model, path)
         if (masks := masks_in(model)) and any(
             mask in json.dumps(plain, ensure_ascii=False) for mask in masks
@@ -208,7 +208,7 @@ class _Encoder(_ExactEncoder):
 
 
 def _warn_if_refused(plain: Any, kind: type) -> None:
-    """Warn if a model's class refuses its computed fields. Only `from_json` knows to drop them."""
+    """Warn if a model's class rejects its own computed fields. Only `from_json` drops them."""
     try:
         _convert(plain, kind, by_name=True)
     except InvalidValue:
@@ -217,14 +217,14 @@ def _warn_if_refused(plain: Any, kind: type) -> None:
 
 
 def _changes(model: Any, plain: Any) -> list[Difference]:
-    """Return what would differ for a receiver with a model's class. Nothing does if it would refuse."""
+    """Return the differences that a receiver with the model's class would see, or none if it rejects it."""
     with suppress(Exception):
         return [*differences(model, _convert(plain, type(model), by_name=True))]
     return []
 
 
 def _is_by_validator(change: Difference, plain: Any) -> bool:
-    """Return whether a field was written as it is, so that reading has changed it, and not a serializer."""
+    """Return whether a validator, rather than a serializer, changed a field."""
     if type(change.sent) is not type(change.received) or parts_of(change.sent) is not None:
         return False
     with suppress(LookupError, TypeError, ValueError):  # it is not sent, or its class is unknown
@@ -234,7 +234,7 @@ def _is_by_validator(change: Difference, plain: Any) -> bool:
 
 
 def _dump(value: Any, path: str, **options: Any) -> Any:
-    """Return an object as JSON values. A class with its own `model_dump` decides on the form itself."""
+    """Return an object as JSON values. A class with its own `model_dump` chooses its own form."""
     kind = type(value)
     try:
         if overrides(kind, "model_dump"):
@@ -251,7 +251,7 @@ def _dump(value: Any, path: str, **options: Any) -> Any:
 def _has_invalid_default(value: Any, plain: Any) -> bool:
     """Return whether only a default, as in `note: str = None`, keeps a model's class from reading `plain`.
 
-    Nothing changes on the way, so it is sent: a receiver with that class refuses it, and others can use it.
+    The value is unchanged, so it is sent. A receiver with that class rejects it, but others can use it.
     """
     with suppress(InvalidValue):
         _convert(plain, type(value), by_name=True)
@@ -263,7 +263,7 @@ def _has_invalid_default(value: Any, plain: Any) -> bool:
 
 
 def _has_ignored_a_field(received: Any) -> bool:
-    """Return whether a model has used a default. Otherwise, a model's form would depend on its values."""
+    """Return whether a model fell back to a default. Unchecked, its form would depend on its values."""
     if not is_model(received):
         return False
     return bool(
@@ -304,15 +304,15 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
 
 
 def _adapt_own_form(plain: Any, adapter: TypeAdapter[Any], faults: Sequence[Mapping[str, Any]]) -> bool:
-    """Change in place what a model writes but does not read. Return whether there was any.
+    """Fix up, in place, what a model writes but cannot read. Return whether anything changed.
 
-    That is a computed field, if the model forbids extra fields, and the parsed content of a `Json` field.
+    This covers computed fields, if the model forbids extra fields, and the parsed content of `Json` fields.
     """
     changes: list[tuple[Any, Any, str | None]] = []
     for fault in faults:
         owner, key, part = None, None, plain
         for step in fault["loc"][1:]:
-            with suppress(LookupError, TypeError):  # it names a member of a union
+            with suppress(LookupError, TypeError):  # the step names a union member
                 owner, key, part = part, step, part[step]
         if fault["type"] == "json_type" and isinstance(owner, dict | list):
             changes.append((owner, key, json.dumps(part)))
@@ -362,7 +362,7 @@ def _convert(
 
 
 def _mismatch(annotation: Any, error: ValidationError) -> InvalidValue:
-    """Restate pydantic's error, whose own text would show values."""
+    """Restate pydantic's error, whose message would show values."""
     faults = map(_describe, error.errors()[:_FAULTS_MAX])
     return InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(faults)}")
 
@@ -376,7 +376,7 @@ def _describe(fault: Mapping[str, Any]) -> str:
 
 
 class _Numbers:
-    """Parses the numbers with a fraction or an exponent in one JSON text, and keeps all their digits."""
+    """Parses the non-integer literals in one JSON text without losing digits."""
 
     fit_floats = True
 
@@ -390,7 +390,7 @@ class _Numbers:
 
 
 class _LongNumber(float):
-    """A number with more digits than a float holds. pydantic makes a Decimal of its `str`, which has all."""
+    """A number with more digits than a float holds. pydantic builds a Decimal from its exact `str`."""
 
     def __init__(self, digits: str) -> None:
         self._digits = digits

@@ -14,7 +14,7 @@ _SCALARS: Final = (str, int, float, bool, type(None))
 JSON_TYPES: Final = (dict, list, *_SCALARS)
 
 MISSING: Final[Any] = object()
-"""Stands for a field or an item that would not arrive."""
+"""A sentinel for a field or item that would not arrive."""
 
 MASKED_REMEDY: Final = "Leave the secret out, and read it in the step that needs it"
 
@@ -25,14 +25,14 @@ class Difference(NamedTuple):
     sent: Any
     received: Any
     change: str
-    """What would happen to it. This names types, but no data."""
+    """A description of the change, which names types but includes no data."""
     path: Path = ()
     place: str = ""
     """The path for a message, without the keys of dicts: `.lines[2].price`, or "" for the whole value."""
 
     @property
     def remedy(self) -> str:
-        """What the sender can do about it."""
+        """Advice for the sender."""
         sent, received = type(self.sent), type(self.received)
         if hasattr(sent, "get_secret_value"):
             return MASKED_REMEDY
@@ -55,7 +55,7 @@ def differences(
     """Yield the differences between two values, each before those of its parts. A tuple may become a list.
 
     With `models_as_dicts`, a pydantic model may have become a dict. With `by_parts`, each field is compared,
-    also if a class's own `==` ignores it.
+    even if a class's `==` ignores it.
     """
     if not (by_parts and type(sent) not in _SCALARS and parts_of(sent)) and _is_equal(sent, received):
         return
@@ -80,19 +80,19 @@ def differences(
         yield Difference(sent, received, "it would arrive with further items")
     for position, (key, part) in enumerate(sent_parts.items()):
         arrived = received_parts.get(key, MISSING)
-        for found in differences(part, arrived, models_as_dicts=models_as_dicts, by_parts=by_parts):
+        for nested in differences(part, arrived, models_as_dicts=models_as_dicts, by_parts=by_parts):
             place = "[...]" if isinstance(sent, Mapping) else f"[{key}]" if _kind(sent) is list else f".{key}"
-            yield found._replace(path=(step_to(key, position), *found.path), place=place + found.place)
+            yield nested._replace(path=(step_to(key, position), *nested.path), place=place + nested.place)
 
 
 def _is_equal(sent: Any, received: Any) -> bool:
     if isinstance(sent, datetime) and isinstance(received, datetime):
-        # `==` is false in the hour that daylight saving repeats, unless both have the same tzinfo.
+        # `==` is false in the repeated daylight saving hour, unless both have the same tzinfo.
         return sent.isoformat() == received.isoformat() or sent == received
     try:
         # A dataclass may define `==` without some of its fields, so it is compared field by field.
         return not dataclasses.is_dataclass(sent) and bool(sent == received)
-    except NotStorable:  # it has a part that was lost before
+    except NotStorable:  # it contains a previously lost part
         return False
 
 

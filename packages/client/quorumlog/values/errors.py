@@ -8,4 +8,4 @@ class NotStorable(TypeError, ValueError):
 
 
 class InvalidValue(ValueError):
-    """What has arrived is not JSON, or does not match the receiver's annotation. A retry would not help."""
+    """Received data is not JSON, or does not match the receiver's annotation. A retry would not help."""

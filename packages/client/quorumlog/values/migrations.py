@@ -1,6 +1,6 @@
-"""Reads the values in which releases up to 0.12.0 marked a part as lost, because JSON would change it.
+"""Support for values in which releases up to 0.12.0 marked a part as lost because JSON would change it.
 
-No new value gets such a mark. An open workflow may pass on a lost part, and must still end, so that part
+New values are never marked. An open workflow may pass a lost part along and must still finish, so the part
 keeps its mark wherever it goes.
 """
 

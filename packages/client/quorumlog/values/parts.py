@@ -1,4 +1,4 @@
-"""Walks through the items and fields of a value, and replaces them."""
+"""Traversal and replacement of a value's items and fields."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any, TypeAlias
 
 Path: TypeAlias = tuple[str | int, ...]
-"""Leads to a part of a value, by names of fields, keys that are strings, and otherwise positions."""
+"""A path to a part of a value, made of field names, string keys and, for anything else, positions."""
 
 
 def is_model(value: Any) -> bool:
@@ -19,7 +19,7 @@ def is_model(value: Any) -> bool:
 
 
 def parts_of(value: Any) -> Mapping[Any, Any] | None:
-    """Return the items or fields of a value; None if it is not made of any."""
+    """Return the items or fields of a value, or None if it is not composite."""
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     if isinstance(value, Mapping):
@@ -40,7 +40,7 @@ def step_to(key: Any, position: int) -> str | int:
 
 
 def place_of(value: Any, path: Path) -> str:
-    """Return a path for a message, without the keys of dicts, which are data: `.lines[2].price`."""
+    """Format a path for a message, omitting dict keys since they are data: `.lines[2].price`."""
     place = ""
     for step in path:
         parts = parts_of(value) or {}
@@ -52,7 +52,7 @@ def place_of(value: Any, path: Path) -> str:
 
 
 def walk(value: Any, path: Path = (), enclosing: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield a value and all its parts. `enclosing` has the ids of those that contain it, to leave cycles."""
+    """Yield a value and all its parts. `enclosing` holds the ids of its ancestors, to break cycles."""
     if id(value) not in enclosing:
         yield path, value
         for position, (key, part) in enumerate((parts_of(value) or {}).items()):
@@ -86,7 +86,7 @@ def replace(value: Any, path: Sequence[str | int], change: Callable[[Any], Any])
 
 @lru_cache(1_024)
 def field_names(kind: type) -> tuple[str, ...]:
-    """Return the fields of a dataclass, a pydantic model or a named tuple; none for any other class."""
+    """Return the fields of a dataclass, a pydantic model or a named tuple, or () for other classes."""
     if dataclasses.is_dataclass(kind):
         return tuple(field.name for field in dataclasses.fields(kind))
     is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_field_defaults")
@@ -94,7 +94,7 @@ def field_names(kind: type) -> tuple[str, ...]:
 
 
 def has_default(value: Any, name: str) -> bool:
-    """Return whether a field has its default. With a factory such as `uuid4`, any value counts as that."""
+    """Return whether a field has its default. With a factory such as `uuid4`, any value qualifies."""
     kind = type(value)
     if isinstance(value, tuple):
         default = kind._field_defaults.get(name, dataclasses.MISSING)
@@ -105,6 +105,6 @@ def has_default(value: Any, name: str) -> bool:
         if not is_set or (callable(factory) and factory not in (list, dict, set, tuple)):
             return True
         default = factory() if callable(factory) else field.default
-    with suppress(Exception):  # a comparison may raise anything, as that of arrays does
+    with suppress(Exception):  # a comparison may raise anything, e.g. for arrays
         return bool(getattr(value, name) == default)
     return False

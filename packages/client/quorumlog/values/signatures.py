@@ -21,7 +21,7 @@ _STANDARD_NAMES: Final = {
 """Names that annotations may use although their module imports them only under TYPE_CHECKING."""
 
 _PARAMETERS: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], Parameters]]] = WeakKeyDictionary()
-"""Cache of signatures. Each step needs that of its function, which is slow to read."""
+"""A signature cache. Every step needs its function's signature, which is slow to compute."""
 _RESOLVED: Final[WeakKeyDictionary[FunctionType, dict[str, Any]]] = WeakKeyDictionary()
 """Cache of each function's resolved string annotations, which are slow to compile."""
 
@@ -33,16 +33,16 @@ if sys.version_info >= (3, 14):
 
 
 class Parameters:
-    """A function's signature, and what each call needs to know of it."""
+    """A function's signature, with the details that each call needs precomputed."""
 
     def __init__(self, signature: inspect.Signature) -> None:
         self.signature = signature
-        every = signature.parameters.values()
+        declared = signature.parameters.values()
         self.names = tuple(signature.parameters)
-        self.positional = tuple(each.name for each in every if each.kind <= each.POSITIONAL_OR_KEYWORD)
-        self.var_positional = next((each.name for each in every if each.kind is each.VAR_POSITIONAL), "")
+        self.positional = tuple(each.name for each in declared if each.kind <= each.POSITIONAL_OR_KEYWORD)
+        self.var_positional = next((each.name for each in declared if each.kind is each.VAR_POSITIONAL), "")
         """The name of `*args`, if there is one."""
-        self.var_keyword = next((each.name for each in every if each.kind is each.VAR_KEYWORD), "")
+        self.var_keyword = next((each.name for each in declared if each.kind is each.VAR_KEYWORD), "")
         self._accepted: tuple[object, ...] | None = None
         """The number of positional arguments and the keywords of the last call that was accepted."""
 
@@ -62,7 +62,7 @@ class Parameters:
 
 
 def parameters_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> Parameters:
-    """Return a function's parameters. One that has no signature, as some in C, accepts any arguments."""
+    """Return a function's parameters. A function without a signature, e.g. in C, accepts any arguments."""
     is_method = isinstance(function, MethodType)
     plain = getattr(function, "__func__", None) if is_method else function
     cache: dict[tuple[bool, bool], Parameters] = _cache_of(plain, _PARAMETERS)
@@ -94,7 +94,7 @@ def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def result_type(function: Callable[..., Any]) -> Any:
-    """Return the annotation of a function's result, once awaited; Any if there is none at run time."""
+    """Return the annotation of a function's result, once awaited, or Any if there is none at run time."""
     annotation = _resolve(function, signature_of(function).return_annotation)
     if type(annotation) is type:
         return annotation
@@ -104,7 +104,7 @@ def result_type(function: Callable[..., Any]) -> Any:
 
 
 def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
-    """Look up the names in one annotation. One that is missing at run time spoils no other annotation."""
+    """Resolve one annotation on its own, so that a name missing at run time affects no other."""
     if annotation is inspect.Signature.empty:
         return Any
     if annotation is None or type(annotation) is type:

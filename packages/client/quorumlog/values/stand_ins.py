@@ -1,4 +1,4 @@
-"""What a workflow gets in place of a part of a value that JSON has changed."""
+"""Stand-ins that a workflow receives for parts of a value that JSON changed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .errors import NotStorable
 
 
 class Lost:
-    """Stands for what was not stored, such as an attribute of a refusal. Any use raises."""
+    """A placeholder for data that was not stored, such as an attribute of a refusal. Any use raises."""
 
     def __init__(self, reason: str) -> None:
         self._reason = reason
@@ -20,17 +20,17 @@ class Lost:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # `copy` and others look for optional methods
             raise AttributeError(name)
-        return self._refuse()
+        return self._fail()
 
-    def _refuse(self, *_: object) -> NoReturn:
+    def _fail(self, *_: object) -> NoReturn:
         raise NotStorable(f"this value was not stored, and cannot be used: {self._reason}")
 
-    # Operators that are not listed raise TypeError by themselves.
-    __bool__ = __eq__ = __hash__ = __str__ = __format__ = __iter__ = __len__ = __getitem__ = _refuse
+    # Unlisted operators already raise TypeError.
+    __bool__ = __eq__ = __hash__ = __str__ = __format__ = __iter__ = __len__ = __getitem__ = _fail
 
 
 class RestoredKeys(dict[Any, Any]):
-    """A dict whose keys were not all strings. Each is also found by its string in JSON, as `"7"` for 7."""
+    """A dict whose keys were not all strings. Each key also matches its JSON string, such as `"7"` for 7."""
 
     def _key(self, key: Any) -> Any:
         if not isinstance(key, str) or super().__contains__(key):

@@ -1,11 +1,11 @@
 """The stored form of a value that only this library reads back, such as a step's result in a journal.
 
-It is the value's JSON. If that alone would give another value, a second line lists corrections:
+It is the value's JSON. If that alone would decode to a different value, a second line lists corrections:
 
     {"202": 98, "400": 2}
     [[[], "keys", []]]
 
-A value that no correction restores is refused.
+A value that corrections cannot restore is rejected.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .stand_ins import RestoredKeys
 STANDARD_TYPES: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (date, datetime, time, timedelta, Decimal, UUID, set, frozenset)
 }
-"""The types that are restored by their name."""
+"""The types that are restored by name."""
 
 _LOST_BEFORE: Final = "it was lost before"
 _CONVERTED_KEY: Final = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
@@ -41,7 +41,7 @@ _CONVERTED_KEY: Final = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
 
 
 class _Correction(NamedTuple):
-    """What to do with one part of a value once it is decoded."""
+    """A fix to apply to one part of a decoded value."""
 
     path: Path
     kind: Literal["unconverted", "keys", "type", "lost"]
@@ -51,14 +51,14 @@ class _Correction(NamedTuple):
 
 
 class _Uncorrectable(Exception):
-    """No correction restores a part of a value. The arguments are its place, and the reason with the cure."""
+    """No correction can restore a part. The arguments are its location, and the reason with a remedy."""
 
 
 def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False) -> str:
-    """Return the text from which `from_stored` restores a value. Raises NotStorable, which names it `what`.
+    """Encode a value for `from_stored`. Raises NotStorable, naming the value `what`.
 
-    A result's work is done, so one that is JSON is stored even if it does not match the annotation. The
-    sender of an input can still correct that.
+    A result's work is already done, so a JSON result is stored even if it does not match the annotation. A
+    mismatched input is rejected, since its sender can still correct it.
     """
     try:
         text = to_json(value, what, annotation)
@@ -71,14 +71,14 @@ def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False)
     except _Uncorrectable as error:
         place, reason = error.args
         raise NotStorable(f"{what} cannot be stored{place and f' at {place}'}: {reason}") from None
-    except Exception:  # also from a serializer; the first refusal has the place, and shows no data
+    except Exception:  # possibly from a serializer; the first error has the location and shows no data
         raise refusal from None
 
 
 def check_models(value: Any, what: str) -> None:
-    """Raise NotStorable unless each model in a value comes back from plain JSON, if its own class reads it.
+    """Raise NotStorable unless every model in a value round-trips as plain JSON through its own class.
 
-    This is for a reader whose annotation is unknown, so that no correction can be made for it.
+    Use this when the reader's annotation is unknown, so that no corrections can be computed.
     """
     if not is_model(value):
         for part in (parts_of(value) or {}).values():
@@ -91,15 +91,15 @@ def check_models(value: Any, what: str) -> None:
 
 
 def from_stored(text: str, annotation: Any) -> Any:
-    """Return a value that `to_stored` has encoded, or any JSON. Raises InvalidValue.
+    """Decode the output of `to_stored`, or any JSON. Raises InvalidValue.
 
-    None is possible whatever the annotation says. This trusts the corrections: it is not for payloads.
+    None is accepted for any annotation. The corrections are trusted, so never use this for payloads.
     """
     text, corrections = split_stored(text)
     if corrections and _Correction(*corrections[0]).kind == "unconverted":
         annotation = Any
     value = None if text == "null" else from_json(text, annotation)
-    for path, kind, detail in reversed(corrections):  # parts before what contains them
+    for path, kind, detail in reversed(corrections):  # parts before their containers
         value = replace(value, path, partial(_correct, kind, detail))
     return value
 
@@ -122,7 +122,7 @@ def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_
     for difference in differences(value, received, models_as_dicts=True, by_parts=True):
         if correction := _correction_for(difference, is_converted(annotation)):
             corrections.append(correction)
-    masks = masks_in(plain)  # only those of lost parts are left
+    masks = masks_in(plain)  # only the masks of lost parts remain
     for path, part in walk(received) if masks else ():
         if isinstance(part, str) and any(mask in part for mask in masks):
             corrections.append(_Correction(path, "lost", _LOST_BEFORE))
@@ -145,7 +145,7 @@ def _with_plain_dicts(value: Any) -> Any:
 
 
 def _correction_for(difference: Difference, is_annotated: bool) -> _Correction | None:
-    """Return the correction for a difference; None if it needs none. Raises _Uncorrectable."""
+    """Return the correction for a difference, or None if it needs none. Raises _Uncorrectable."""
     sent, received, change, path, place = difference
     name = type(sent).__name__
     if isinstance(sent, LostPart):
@@ -165,7 +165,7 @@ def _correction_for(difference: Difference, is_annotated: bool) -> _Correction |
 
 
 def _correct(kind: str, detail: Any, part: Any) -> Any:
-    """Apply a correction. A reader with another annotation than the writer's may have converted the part."""
+    """Apply a correction. A reader with a different annotation may already have converted the part."""
     if kind == "lost":
         return part if isinstance(part, LostPart) else LostPart(detail, part)
     if kind == "keys" and isinstance(part, dict):

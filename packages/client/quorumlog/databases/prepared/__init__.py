@@ -1,7 +1,7 @@
 """Prepared transactions, which survive a crash of the database and keep their locks until the decision.
 
-A transaction that nobody can commit or roll back would keep its locks forever. So whatever could prevent that
-is checked before it is prepared.
+A transaction that cannot be committed or rolled back would keep its locks forever, so every precondition for
+finishing it is checked before it is prepared.
 """
 
 from __future__ import annotations

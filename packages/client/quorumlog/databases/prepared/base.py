@@ -1,4 +1,4 @@
-"""The interface to the two-phase commit of a database."""
+"""The interface to a database's two-phase commit."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from ..base import Database
 
 
 class NotPrepared(Exception):
-    """The database has not prepared the transaction."""
+    """The database did not prepare the transaction."""
 
 
 class ReadOnly(Exception):
-    """The connection leads to a read-only server, such as a former primary. Another one may succeed."""
+    """The server is read-only, such as a former primary. A new connection may succeed."""
 
 
 class Unsupported(ValueError):
-    """The database cannot prepare transactions, or not with this setup. The message says what to do."""
+    """The database cannot prepare transactions, or not with this setup. The message explains the fix."""
 
 
 class InDoubt(NamedTuple):
-    """A transaction that is prepared and awaits its decision, whichever program prepared it."""
+    """A prepared transaction that is awaiting its decision, whichever program prepared it."""
 
     name: str
     database: str
@@ -63,7 +63,7 @@ class Prepared(ABC):
             )
 
     async def tracks_reads(self) -> bool:
-        """Return whether what the transaction reads can keep it, or another one, from being prepared."""
+        """Return whether the transaction's reads can prevent it or another from being prepared."""
         return False
 
     @abstractmethod
@@ -76,7 +76,7 @@ class Prepared(ABC):
 
     @abstractmethod
     async def end_work(self) -> None:
-        """Make sure that the work has left a transaction that can be finished. Raises Unsupported."""
+        """Check that the work left a transaction that can be finished. Raises Unsupported."""
 
     @abstractmethod
     async def prepare(self) -> None:
@@ -88,7 +88,7 @@ class Prepared(ABC):
 
     @abstractmethod
     async def find(self) -> str | None:
-        """Return the id of the prepared transaction as SQL; None if there is none in this database."""
+        """Return the id of the prepared transaction as SQL, or None if this database has none."""
 
     @abstractmethod
     async def end(self, op: str, found: str) -> None:

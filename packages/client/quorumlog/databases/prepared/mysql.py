@@ -1,11 +1,11 @@
 """XA transactions in MySQL and MariaDB.
 
 A prepared transaction must be *detached* from its connection before the participant votes. Until then, that
-connection can do nothing else, and other connections are told that the transaction is unknown. MySQL detaches
+connection can do nothing else, and other connections see the transaction as unknown. MySQL detaches
 it at XA PREPARE unless `xa_detach_on_prepare` is off, and MariaDB does so in `pseudo_slave_mode`. Otherwise
 the connection must be closed.
 
-In statements, only MariaDB runs the text in `/*M! */`, and only MySQL 8.0.29 or later that in `/*!80029 */`.
+Text in `/*M! */` runs only on MariaDB, and text in `/*!80029 */` only on MySQL 8.0.29 or later.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ _UNKNOWN: Final = 1397
 _MAY_NOT_RECOVER: Final = frozenset({1401, 1227})
 """XAER_RMERR and "access denied", MySQL's two errors for XA RECOVER without the privilege."""
 _INCOMPLETE_ROLLBACK: Final = 1196
-"""The warning that a table without transactions has been changed."""
+"""The warning that a non-transactional table was changed."""
 _OUR_FORMAT: Final = 1
 _SCHEMA_BYTES_MAX: Final = 53
-"""What the time leaves of the 64 bytes of a qualifier."""
+"""The bytes left in a 64-byte qualifier after the timestamp."""
 
 
 class _Xid(NamedTuple):
     """The id of an XA transaction.
 
-    XA RECOVER lists those of the whole server, with neither start time nor database. So the qualifier holds
+    XA RECOVER lists the ids of the whole server without a start time or database, so the qualifier holds
     both, separated by a space.
     """
 
@@ -82,7 +82,7 @@ class OnMysql(Prepared):
         await self._database.execute(f"XA START {self._id}")
 
     async def end_work(self) -> None:
-        """Refuse work that a rollback would not undo. Any rollback warns of that, even an empty one."""
+        """Reject work that a rollback would not undo. Any rollback warns about it, even an empty one."""
         await self._database.execute("SAVEPOINT end_of_work")
         await self._database.execute("ROLLBACK TO SAVEPOINT end_of_work")
         if any(code == _INCOMPLETE_ROLLBACK for _, code, _ in await self._database.select("SHOW WARNINGS")):
@@ -95,7 +95,7 @@ class OnMysql(Prepared):
     async def prepare(self) -> None:
         await self._database.execute(f"XA END {self._id}")  # raises if a deadlock has rolled it back
         await self._database.execute(f"/*M! SET STATEMENT pseudo_slave_mode = 1 FOR */ XA PREPARE {self._id}")
-        # The commit only tells the driver that its transaction is over.
+        # The commit only resets the driver's transaction state.
         await (self._database.commit() if self._detaches else self._database.disconnect())
 
     async def abort(self) -> None:
@@ -105,12 +105,12 @@ class OnMysql(Prepared):
                 await self._database.execute(f"XA END {self._id}")
             await self._database.execute(f"XA ROLLBACK {self._id}")
             await self._database.rollback()
-        except Exception:  # the server rolls back what a closed connection has not prepared
+        except Exception:  # the server rolls back unprepared work when the connection closes
             await self._database.disconnect()
 
     async def find(self) -> str | None:
         [[schema]] = await self._database.select("SELECT DATABASE()")
-        # A long name is shortened or only truncated. DTM's clients record none.
+        # A long name may be shortened or just truncated. DTM's clients record no name.
         ours = (_shorten(schema), schema.encode()[:_SCHEMA_BYTES_MAX], b"")
         for xid in await _recover(self._database):
             if (xid.name, xid.format) == (self._name.encode(), _OUR_FORMAT) and xid.origin[1] in ours:
@@ -133,21 +133,21 @@ class OnMysql(Prepared):
 
     @staticmethod
     async def list(database: Database) -> list[InDoubt]:
-        found = []
+        in_doubt = []
         for xid in await _recover(database):
             since, schema = xid.origin
             age_s = None if since is None else max(int(time.time()) - since, 0)
-            found.append(
+            in_doubt.append(
                 InDoubt(xid.name.decode(errors="replace"), schema.decode(errors="replace"), age_s, None)
             )
-        return found
+        return in_doubt
 
 
 async def _recover(database: Database) -> list[_Xid]:
     """Return the ids of the server's prepared transactions. Raises Unsupported.
 
     MariaDB sends them as bytes. MySQL would send text, which drivers fail to decode as soon as any program
-    has prepared a binary id, so it is asked for hexadecimal.
+    has prepared a binary id, so the query requests hexadecimal.
     """
     try:
         rows = await database.select("XA RECOVER /*!50705 CONVERT XID */")
@@ -158,17 +158,17 @@ async def _recover(database: Database) -> list[_Xid]:
             "this MySQL user may not list prepared transactions, and so cannot finish them. Nothing was"
             " changed. Run GRANT XA_RECOVER_ADMIN ON *.* TO the user, or use a saga or TCC here"
         ) from error
-    found = []
+    xids = []
     for format_id, name_size, qualifier_size, data in rows:
         raw = data.encode() if isinstance(data, str) else bytes(data)
         if len(raw) != name_size + qualifier_size:
             raw = bytes.fromhex(raw.decode().removeprefix("0x"))
-        found.append(_Xid(raw[:name_size], raw[name_size:], format_id))
-    return found
+        xids.append(_Xid(raw[:name_size], raw[name_size:], format_id))
+    return xids
 
 
 def _shorten(schema: str) -> bytes:
-    """Return the name of a database so that it fits into a qualifier, and still differs from other names."""
+    """Shorten a database name to fit in a qualifier while keeping it distinct."""
     name = schema.encode()
     if len(name) <= _SCHEMA_BYTES_MAX:
         return name

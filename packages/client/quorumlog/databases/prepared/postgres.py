@@ -1,7 +1,7 @@
-"""Prepared transactions in PostgreSQL. They use no state of the session, so they work through pgbouncer.
+"""Prepared transactions in PostgreSQL. They use no session state, so they work through pgbouncer.
 
-Only the role that prepared a transaction may finish it, and that happens outside any transaction. So a role
-from SET LOCAL ROLE, as is common with row-level security, is left before PREPARE TRANSACTION.
+Only the role that prepared a transaction may finish it, which happens outside any transaction. A role set
+with SET LOCAL ROLE, as is common with row-level security, is therefore reset before PREPARE TRANSACTION.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ class OnPostgres(Prepared):
         await self._database.rollback()
 
     async def find(self) -> str | None:
-        found = await self._database.select(
+        rows = await self._database.select(
             "SELECT 1 FROM pg_prepared_xacts WHERE gid = ? AND database = current_database()", self._name
         )
-        return self._id if found else None
+        return self._id if rows else None
 
     async def end(self, op: str, found: str) -> None:
         async with self._database.outside_transaction():
@@ -81,12 +81,12 @@ class OnPostgres(Prepared):
             " AND k.relation IS NOT NULL"
             " WHERE p.database = current_database() ORDER BY p.prepared, p.gid, 4, 5"
         )
-        found: dict[str, InDoubt] = {}
+        by_name: dict[str, InDoubt] = {}
         for name, schema, age_s, table, mode in rows:
-            in_doubt = found.setdefault(name, InDoubt(name, schema, age_s, []))
+            in_doubt = by_name.setdefault(name, InDoubt(name, schema, age_s, []))
             if table is not None and in_doubt.locks is not None:
                 in_doubt.locks.append(f"{table} ({mode})")
-        return [*found.values()]
+        return [*by_name.values()]
 
     @property
     def _id(self) -> str:

@@ -1,4 +1,4 @@
-"""The brokers, by the scheme of their URLs. Each implements `interface.py`."""
+"""Broker selection by URL scheme. Each broker implements `interface.py`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .workflows import Topics, WorkflowRequests
 
 
 class Brokers(NamedTuple):
-    """The addresses of the brokers, as the arguments of `Relay`. None takes one from the environment."""
+    """The broker addresses passed to `Relay`. None means that the environment supplies the address."""
 
     coordinator: str | None
     kafka: str | Mapping[str, Any] | None
@@ -25,7 +25,7 @@ class Brokers(NamedTuple):
     coordinator_token: str | None = None
 
     def transport(self, scheme: str, timeout_s: float) -> Transport | None:
-        """Return a new transport; None if the scheme is not that of a broker."""
+        """Return a new transport, or None if the scheme does not name a broker."""
         if scheme in ("topic", "workflow"):
             kind = Topics if scheme == "topic" else WorkflowRequests
             return kind(self.coordinator, self.coordinator_token, self.coordinator_tls, timeout_s)

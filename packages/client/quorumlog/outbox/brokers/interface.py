@@ -1,4 +1,4 @@
-"""What a broker implements: a `Transport` for the relay and, if a consumer can read it, a `Reader`."""
+"""The broker interfaces: a `Transport` for the relay and, for consumable brokers, a `Reader`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..table import Message
 NOT_CONNECTED: Final = "it has not connected yet"
 BATCH_RECORDS_MAX: Final = 100
 BATCH_BYTES_MAX: Final = 4 << 20
-"""A read ends at either limit. It is stored in one transaction, for which other writers of SQLite wait."""
+"""Limits on one read. A batch is stored in one transaction, which blocks other writers on SQLite."""
 
 
 class Transport(ABC):
@@ -21,14 +21,14 @@ class Transport(ABC):
 
     @abstractmethod
     async def deliver(self, message: Message) -> AttemptResult:
-        """Make one attempt. It has succeeded only if the destination can no longer lose the message."""
+        """Make one attempt. It succeeds only if the destination can no longer lose the message."""
 
     async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
         """Attempt a message and any of its successors, and return the results up to the first failure."""
         return [await self.deliver(first)]
 
-    async def close(self) -> None:  # noqa: B027 - some hold nothing
-        """Close its connections."""
+    async def close(self) -> None:  # noqa: B027 - optional hook
+        """Close the transport's connections."""
 
 
 class Record(NamedTuple):
@@ -39,7 +39,7 @@ class Record(NamedTuple):
     body: bytes
     headers: Mapping[str, object]
     problem: str = ""
-    """Why the reader could not decode all of it, so that it must not be delivered."""
+    """Why the record could not be fully decoded. If set, it must not be delivered."""
     partition: int = 0
     """A queue is a single partition."""
 
@@ -48,7 +48,7 @@ class Reader(Protocol):
     """Reads a topic or a queue. After any error, the consumer unsubscribes and subscribes again."""
 
     problem: str
-    """Why it cannot read. The consumer sets this after an error, and the reader clears it once it can."""
+    """Why reading fails. The consumer sets this after an error, and the reader clears it on recovery."""
 
     def subscribe(self) -> AbstractAsyncContextManager[None]: ...
 
@@ -59,4 +59,4 @@ class Reader(Protocol):
         """Return a record with the id that the consumer's settings select, or with a problem."""
 
     async def acknowledge(self) -> None:
-        """Tell the broker that the last batch is stored."""
+        """Acknowledge the last batch, which is now stored."""

@@ -1,11 +1,11 @@
 """Delivers messages to Kafka topics: `kafka://orders`.
 
-The key of a message becomes the key of its record, so Kafka preserves the order too. A record may be
-duplicated if an acknowledgement is lost or a relay crashes. Consumers deduplicate by the header `message-id`.
+The message key becomes the record key, so Kafka preserves the order too. A record may be
+duplicated if an acknowledgement is lost or a relay crashes. Consumers deduplicate by the `message-id` header.
 
-Several messages of a key are in flight only if none can arrive without those before it. For that, each topic
-has a second producer, which sends one request at a time, never gives a record up, and stops at the first
-refusal. The messages that it has not delivered are retried one by one, by the ordinary producer.
+Several messages with the same key are in flight only if none can arrive without its predecessors. To ensure
+this, each topic has a second producer that sends one request at a time, never gives up on a record, and stops
+at the first rejection. The ordinary producer retries any undelivered messages one by one.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from .interface import Transport
 VARIABLE: Final = "QUORUMLOG_KAFKA"
 _POLL_S_MIN: Final = 0.005
 _POLL_S_MAX: Final = 0.1
-"""How late a delivery report may be noticed after a long silence, such as an outage."""
+"""The maximum delay in noticing a delivery report after a long silence, such as an outage."""
 _TRACE_BYTES_MAX: Final = 600
-"""What the headers of a trace context can add to a record."""
+"""The maximum size that trace context headers add to a record."""
 _GAPLESS: Final = {
     "enable.gapless.guarantee": True,
     "max.in.flight": 1,
-    # Despite that guarantee, librdkafka goes on after a record that has run out of time or retries.
+    # Despite that guarantee, librdkafka continues past a record that ran out of time or retries.
     "message.timeout.ms": 0,
     "retries": 2**31 - 1,
 }
 _ONE_BY_ONE_S: Final = 60.0
-"""How long a topic gets one message of a key at a time after it has refused several. It may limit the size of
-a batch, and each attempt would then cost a backoff."""
+"""How long to send one message per key at a time after a topic rejects several. The topic may limit the batch
+size, in which case every attempt would cost a backoff."""
 _GAPLESS_TOPICS_MAX: Final = 16
-"""Each producer has threads and connections. Further topics get one message of a key at a time."""
+"""Each producer costs threads and connections. Additional topics get one message per key at a time."""
 
 logger = logging.getLogger("quorumlog.outbox.kafka")
 
-# librdkafka calls this setting experimental whenever a producer starts, and the service has not chosen it.
+# librdkafka warns at every start that this setting is experimental, but the service did not choose it.
 logger.addFilter(lambda record: "gapless.guarantee is experimental" not in record.getMessage())
 
 
@@ -58,8 +58,8 @@ class Kafka(Transport):
     def __init__(self, settings: str | Mapping[str, Any] | None, timeout_s: float) -> None:
         defaults = {
             "enable.idempotence": True,
-            "message.max.bytes": KAFKA_BATCH_BYTES_MAX,  # librdkafka would refuse records that brokers accept
-            # These end before the timeout, so that the delivery report has the broker's error.
+            "message.max.bytes": KAFKA_BATCH_BYTES_MAX,  # librdkafka's default is below the brokers'
+            # These expire before the timeout, so that the delivery report carries the broker's error.
             "topic.metadata.propagation.max.ms": min(int(timeout_s * 500), 30_000),
             "retries": max(1, min(int(timeout_s / 2), 1_000)),
         }
@@ -67,7 +67,7 @@ class Kafka(Transport):
         self._settings = client_settings(settings, defaults, fixed)
         self._timeout_s = timeout_s
         self._producers: dict[str, _Producer] = {}
-        """The ordinary producer under "", and the gapless ones by their URLs."""
+        """The gapless producers by URL, and the ordinary producer under ""."""
         self._one_by_one_until: dict[str, float] = {}
 
     async def close(self) -> None:
@@ -79,7 +79,7 @@ class Kafka(Transport):
         producer = self._producer("", self._settings)
         [error] = await producer.send([message])
         if error is not None and (error.fatal() or error.code() == KafkaError._FATAL):
-            self._discard("", producer)  # it would refuse every further record
+            self._discard("", producer)  # it would reject every later record
         return producer.result(message, error)
 
     async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
@@ -100,8 +100,8 @@ class Kafka(Transport):
         now = time.monotonic()
         self._one_by_one_until = {each: end for each, end in self._one_by_one_until.items() if end > now}
         is_idempotent = str(self._settings["enable.idempotence"]).lower() in ("true", "t", "1")
-        has_room = len({"", url, *self._producers}) <= 1 + _GAPLESS_TOPICS_MAX
-        return is_idempotent and has_room and url not in self._one_by_one_until
+        is_within_limit = len({"", url, *self._producers}) <= 1 + _GAPLESS_TOPICS_MAX
+        return is_idempotent and is_within_limit and url not in self._one_by_one_until
 
     def _producer(self, name: str, settings: Mapping[str, Any]) -> _Producer:
         if name not in self._producers:
@@ -115,7 +115,7 @@ class Kafka(Transport):
 
 
 class _ProducerLog:
-    """Passes librdkafka's log on. A fatal error is only a warning, since the relay replaces the producer."""
+    """Forwards librdkafka's log. Fatal errors become warnings, since the relay replaces the producer."""
 
     def log(self, level: int, text: str, facility: str, *values: object) -> None:
         logger.log(logging.WARNING if facility == "FATAL" else level, text, facility, *values)
@@ -124,7 +124,7 @@ class _ProducerLog:
 class _Producer:
     """Makes librdkafka's producer awaitable.
 
-    Its delivery reports arrive only during a poll. One timer polls for all records in flight, and slows down
+    Delivery reports arrive only during a poll. One timer polls for all records in flight, and slows down
     while nothing is sent or reported.
     """
 
@@ -134,7 +134,7 @@ class _Producer:
         this = weakref.ref(self)  # a cycle would keep librdkafka's threads alive after the relay has stopped
 
         def on_error(error: Any) -> None:
-            # "All brokers are down" follows the error that says why.
+            # "All brokers are down" follows the error that gives the cause.
             if (producer := this()) and (
                 error.code() != KafkaError._ALL_BROKERS_DOWN or not producer.last_error
             ):
@@ -143,14 +143,14 @@ class _Producer:
                 callback(error)
 
         self.last_error = ""
-        """The last client-level error that librdkafka has reported, such as a failed login."""
+        """The last client-level error reported by librdkafka, such as a failed login."""
         self._producer = Producer({**settings, "error_cb": on_error}, logger=_ProducerLog())
         self._waiting: set[asyncio.Future[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = _POLL_S_MIN
 
     async def send(self, messages: Sequence[Message], timeout_s: float | None = None) -> list[Any]:
-        """Send records, and return the errors of their delivery reports up to the first that is not None."""
+        """Send records, and return each delivery report's error, up to the first that is not None."""
         from confluent_kafka import KafkaError, KafkaException
 
         errors: list[Any] = []
@@ -188,11 +188,11 @@ class _Producer:
         return result._replace(is_too_large=error.code() == KafkaError.MSG_SIZE_TOO_LARGE)
 
     def abandon(self) -> None:
-        """Send nothing more. The records that wait get an error."""
+        """Stop sending, and fail the queued records."""
         self._producer.purge(blocking=False)
 
     def _produce(self, messages: Sequence[Message]) -> list[asyncio.Future[Any]]:
-        """Queue records until librdkafka refuses one, and return their reports. Raises for the first."""
+        """Queue records until one is rejected, and return their reports. Raises if the first is rejected."""
         from confluent_kafka import KafkaException
 
         reports: list[asyncio.Future[Any]] = []
@@ -254,23 +254,23 @@ def _headers(message: Message) -> dict[str, str]:
 def client_settings(
     settings: str | Mapping[str, Any] | None, defaults: Mapping[str, Any], fixed: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the settings of a client of librdkafka: the service's override the defaults, but not `fixed`."""
-    own = dict(_parse(settings))
-    own |= own.pop("default.topic.config", None) or {}  # confluent-kafka would apply these last
-    if "@" in str(own.get("bootstrap.servers")):  # librdkafka would log it
+    """Return librdkafka client settings. The service's settings override `defaults`, but not `fixed`."""
+    custom = dict(_parse(settings))
+    custom |= custom.pop("default.topic.config", None) or {}  # confluent-kafka would apply these last
+    if "@" in str(custom.get("bootstrap.servers")):  # librdkafka would log it
         raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
     # Some settings have two names, and the one that comes last wins.
-    return {**{name: value for name, value in {**defaults, **own}.items() if name not in fixed}, **fixed}
+    return {**{name: value for name, value in {**defaults, **custom}.items() if name not in fixed}, **fixed}
 
 
 def _parse(settings: str | Mapping[str, Any] | None) -> Mapping[str, Any]:
     """Return librdkafka's settings. A string holds the addresses of brokers, or settings as JSON."""
-    found = settings or os.environ.get(VARIABLE, "")
-    if not found:
+    value = settings or os.environ.get(VARIABLE, "")
+    if not value:
         raise ValueError(f"no broker is known: set {VARIABLE} to HOST:PORT,HOST:PORT,...")
-    if not isinstance(found, str):
-        return found
+    if not isinstance(value, str):
+        return value
     try:
-        return json.loads(found) if found.startswith("{") else {"bootstrap.servers": found}
+        return json.loads(value) if value.startswith("{") else {"bootstrap.servers": value}
     except ValueError:
         raise ValueError("Kafka's settings are not valid JSON") from None

@@ -1,8 +1,8 @@
 """Reads a Kafka topic for a `Consumer`.
 
-By default, librdkafka stores the offset of a record as soon as a poll returns it, and later commits that.
-Here an offset is stored only once its record is in the database. librdkafka commits the stored offsets in the
-background, before a rebalance, and at the end.
+By default, librdkafka stores a record's offset as soon as a poll returns it, and commits it later. This
+reader stores the offset only once the record is in the database. librdkafka commits stored offsets in the
+background, before a rebalance and on close.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from .interface import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, NOT_CONNECTED, Record
 from .kafka import client_settings, logger
 
 _POLL_S: Final = 0.05
-"""The pause after an empty poll. A poll that waits would block the event loop, or all greenlets of gevent."""
+"""The pause after an empty poll. A blocking poll would stall the event loop, or all gevent greenlets."""
 
 _STATISTICS_MS: Final = 2_000
-"""librdkafka reports a lost connection, but not its return. On an idle topic, only its statistics do."""
+"""librdkafka reports a lost connection but not a reconnect. On an idle topic, only statistics show it."""
 
 _PREFETCH: Final = {
     # By default, librdkafka holds 100,000 records or 64 MiB, and then stops fetching for a second.
@@ -36,10 +36,10 @@ _PREFETCH: Final = {
     "fetch.queue.backoff.ms": 20,
 }
 _SHORT_SESSION: Final = {"session.timeout.ms": 10_000}
-"""How long a group waits for a process that has ended without leaving it. librdkafka's default is 45 s.
-Its own thread sends a heartbeat every 3 s, however busy Python is."""
+"""How long a group waits for a process that exited without leaving. librdkafka's default is 45 s. It sends
+heartbeats from its own thread every 3 s, however busy Python is."""
 _SESSION_SETTINGS: Final = ("session.timeout.ms", "heartbeat.interval.ms", "group.instance.id")
-"""A service that has one of these relies on its own timeout, or on librdkafka's."""
+"""A service that sets any of these keeps its own session timeout, or librdkafka's default."""
 _FIXED: Final = {
     "enable.auto.offset.store": False,
     "enable.auto.commit": True,
@@ -48,11 +48,11 @@ _FIXED: Final = {
 }
 
 _FAILURE_LOG_S: Final = 10.0
-"""The shortest time between two log lines about failed connections, of which there can be 20 a second."""
+"""The minimum interval between log lines about connection failures, which can occur 20 times a second."""
 _LEVELS: Final = (*[logging.CRITICAL] * 3, logging.ERROR, logging.WARNING, *[logging.INFO] * 2, logging.DEBUG)
-"""Python's level for each value of the setting `log_level`."""
+"""The Python log level for each value of the `log_level` setting."""
 _NEW_TOPIC_ID: Final = re.compile(r"Topic \S+ changed id from (?!A{22} )")
-"""A line of the debug context `topic`. The id is zero, in base64, until the first metadata arrives."""
+"""Matches a line from the `topic` debug context. The id is base64 zeros until metadata first arrives."""
 
 
 class KafkaReader:
@@ -87,7 +87,7 @@ class KafkaReader:
 
         self._log = ConsumerLog(self._settings)
         settings = {"on_commit": self._check_commit} | self._settings | self._session | self._log.settings
-        interval_ms = self._own_statistics_ms() or _STATISTICS_MS
+        interval_ms = self._configured_statistics_ms() or _STATISTICS_MS
         settings |= {"statistics.interval.ms": interval_ms, "stats_cb": self._check_connection}
         self._client, self._error = Consumer(settings), None
         try:
@@ -104,7 +104,7 @@ class KafkaReader:
         from confluent_kafka import KafkaError
 
         while not (records := self._poll()):
-            if self._error is not None:  # going on could skip records that librdkafka cannot decode
+            if self._error is not None:  # continuing could skip records that librdkafka cannot decode
                 if self._error.code() == KafkaError.INVALID_SESSION_TIMEOUT:
                     self._session = {}  # the broker has a higher minimum
                 raise ConnectionError(self._error.str())
@@ -113,7 +113,7 @@ class KafkaReader:
         return records
 
     def identify(self, record: Record) -> Record:
-        return record  # it always has an id, if only its position
+        return record  # every record has an id, if only its position
 
     async def acknowledge(self) -> None:
         from confluent_kafka import KafkaError, KafkaException
@@ -122,7 +122,7 @@ class KafkaReader:
             try:
                 self._client.store_offsets(record)
             except KafkaException as error:
-                if error.args[0].code() != KafkaError._STATE:  # another member has the partition by now
+                if error.args[0].code() != KafkaError._STATE:  # the partition has been reassigned
                     raise
 
     def _poll(self) -> list[Record]:
@@ -130,38 +130,38 @@ class KafkaReader:
         records: list[Record] = []
         size, self._last = 0, {}
         while self._error is None and len(records) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
-            found = self._client.poll(0)
+            message = self._client.poll(0)
             if self._log.is_topic_recreated:
                 self._rewind()
                 break
-            if found is None:
+            if message is None:
                 break
-            self._error = found.error()
+            self._error = message.error()
             if self._error is None:
-                records.append(self._record(found))
+                records.append(self._record(message))
                 size += len(records[-1].body)
-                self._last[found.partition()] = found
+                self._last[message.partition()] = message
         return records
 
-    def _own_statistics_ms(self) -> int:
+    def _configured_statistics_ms(self) -> int:
         return int(self._settings.get("statistics.interval.ms", 0))
 
     def _check_connection(self, statistics: str) -> None:
-        """Note whether the group's coordinator answers, which gets a heartbeat every few seconds."""
+        """Record whether the group coordinator is responding to the periodic heartbeats."""
         is_connected = json.loads(statistics).get("cgrp", {}).get("state") == "up"
         failure = redact(self._log.last_failure) or "it does not answer"
         self.problem = "" if is_connected else f"no connection to the group's coordinator: {failure}"
-        if self._own_statistics_ms() and (callback := self._settings.get("stats_cb")):
+        if self._configured_statistics_ms() and (callback := self._settings.get("stats_cb")):
             callback(statistics)
 
     def _check_commit(self, error: Any, offsets: object) -> None:
-        """Warn if the broker forbids commits. Other failures pass, such as those during a rebalance."""
+        """Warn if the broker forbids commits. Other failures, such as during a rebalance, are transient."""
         if error is not None and error.name().endswith("AUTHORIZATION_FAILED"):
             text = "the consumer of %s cannot commit offsets. Allow it Read on its topic and its group: %s"
             self._warnings.warn("commit", text, self._topic, error.str())
 
     def _rewind(self) -> None:
-        """Go to the start of a topic that was recreated. librdkafka would keep the old topic's offsets."""
+        """Seek to the start of a recreated topic. librdkafka would keep the old topic's offsets."""
         from confluent_kafka import KafkaException, TopicPartition
 
         self._last = {}
@@ -182,16 +182,14 @@ class KafkaReader:
             self._topic,
         )
 
-    def _record(self, found: Any) -> Record:
-        """Convert a record. Its default id is its position, and its timestamp, for a recreated topic."""
+    def _record(self, raw: Any) -> Record:
+        """Convert a record. Its default id is its position plus timestamp, since topics can be recreated."""
         try:
-            headers, problem = dict(found.headers() or ()), ""
-        except (SystemError, UnicodeDecodeError):  # confluent-kafka wraps the latter in the former
+            headers, problem = dict(raw.headers() or ()), ""
+        except (SystemError, UnicodeDecodeError):  # confluent-kafka wraps decode errors in SystemError
             headers, problem = {}, "the name of a header is not UTF-8, so its id cannot be read"
         if not (message_id := headers.pop(self._id_header or KAFKA_ID_HEADER, None)):
-            message_id = (
-                f"{found.topic()}:{found.partition()}:{found.offset()}:{found.timestamp()[1]}".encode()
-            )
+            message_id = f"{raw.topic()}:{raw.partition()}:{raw.offset()}:{raw.timestamp()[1]}".encode()
             if self._id_header and not problem:
                 self._warnings.warn(
                     "id",
@@ -200,23 +198,23 @@ class KafkaReader:
                     *(message_id.decode(), self._id_header),
                 )
         texts = {name: (value or b"").decode(errors="surrogateescape") for name, value in headers.items()}
-        return Record(message_id, found.key() or b"", found.value() or b"", texts, problem, found.partition())
+        return Record(message_id, raw.key() or b"", raw.value() or b"", texts, problem, raw.partition())
 
 
 class ConsumerLog:
-    """The `logger` of one client. It filters librdkafka's log, the only place that reports skipped records.
+    """A client's `logger`. It filters librdkafka's log, the only place where skipped records are reported.
 
-    A poll calls it, in order with the records. So it knows that the topic was recreated before that poll
-    returns a record of the new topic.
+    Polling invokes it in order with the records, so it detects a recreated topic before the poll returns any
+    record from the new topic.
     """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         debug = settings.get("debug")
         self.settings: Final = {"logger": self, "debug": f"{debug},topic" if debug else "topic"}
-        """What the client needs in addition."""
+        """The extra settings that the client needs."""
         self.is_topic_recreated = False
         self.last_failure = ""
-        """Why the last connection to a broker has failed."""
+        """Why the last connection to a broker failed."""
         self._level = logging.DEBUG if debug else _LEVELS[int(settings.get("log_level", 6))]
         self._quiet_until = 0.0
 

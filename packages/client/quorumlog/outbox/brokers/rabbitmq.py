@@ -1,11 +1,11 @@
 """Delivers messages to RabbitMQ: `rabbitmq://QUEUE`, or `rabbitmq://EXCHANGE/ROUTING-KEY`.
 
 A message counts as delivered once the broker has routed and confirmed it. It may be duplicated if a
-confirmation is lost or a relay crashes. Consumers deduplicate by the property `message_id`, and find
-the key of a message in the header `message-key`.
+confirmation is lost or a relay crashes. Consumers deduplicate by the `message_id` property, and find the
+message key in the `message-key` header.
 
-Each publish has a channel to itself, because the broker closes a channel after an error. A connection is
-replaced when it has failed or a publish has timed out on it, unless the broker has said that it blocks it.
+Each publish has its own channel, because the broker closes a channel after an error. A connection is replaced
+when it fails or a publish times out, unless the broker reports that the connection is blocked.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from .interface import Transport
 VARIABLE: Final = "QUORUMLOG_RABBITMQ"
 CLOSE_S_MAX: Final = 1.0
 _CHANNELS_MAX: Final = 65_535
-"""The highest channel number of AMQP, which applies if the broker sets no limit."""
+"""AMQP's highest channel number, which applies if the broker sets no limit."""
 _MISSING_MAX: Final = 10_000
-"""Names of exchanges that a connection remembers as missing."""
+"""The number of missing exchange names that a connection remembers."""
 
 
 class _Refused(Exception):
-    """The broker did not take a message, and the connection is intact."""
+    """The broker did not accept a message, but the connection is intact."""
 
     def __init__(self, reason: str, is_unroutable: bool = False) -> None:
         super().__init__(reason)
         self.is_unroutable = is_unroutable
-        """Whether no queue got it. Otherwise the exchange is missing or forbidden."""
+        """Whether no queue received the message. Otherwise the exchange is missing or forbidden."""
 
 
 class RabbitMq(Transport):
@@ -70,7 +70,7 @@ class RabbitMq(Transport):
         return SUCCESS
 
     def _retire(self, connection: _Connection) -> None:
-        """Use a connection for no further message, and close it in the background."""
+        """Stop using a connection, and close it in the background."""
         if connection is self._connection:
             self._connection = None
             closing = asyncio.create_task(connection.close())
@@ -79,7 +79,7 @@ class RabbitMq(Transport):
 
 
 class _Connection:
-    """One connection to the broker, from the attempt to open it."""
+    """A connection to the broker, which may still be opening."""
 
     def __init__(self, url: str) -> None:
         from aio_pika.connection import Connection, make_url
@@ -98,7 +98,7 @@ class _Connection:
         return self._client
 
     def has_failed(self) -> bool:
-        """Return whether it is closed. aio-pika's `is_closed` stays false when the broker ends it."""
+        """Return whether the connection is closed. aio-pika's `is_closed` misses a close by the broker."""
         return self._opening.done() and self._transport() is None
 
     async def is_blocked(self) -> bool:
@@ -111,7 +111,7 @@ class _Connection:
         return False
 
     async def close(self) -> None:
-        """Wait for the messages in flight, and close. A broker that does not answer is not waited for."""
+        """Wait for in-flight messages, then close without waiting for an unresponsive broker."""
         await self._is_unused.wait()
         self._opening.cancel()
         await asyncio.wait([self._opening], timeout=CLOSE_S_MAX)
@@ -135,10 +135,10 @@ class _Connection:
                 self._is_unused.set()
 
     async def _route(self, message: Message) -> None:
-        """Publish to what the URL names.
+        """Publish to the destination in the URL.
 
-        A stored URL may have a second form, which is split at its last slash and has no escapes. That
-        reading holds if it names an exchange with a slash that exists, or if the other finds no queue.
+        A stored URL may use an alternative form that is split at its last slash and has no escapes. That form
+        applies if it names an existing exchange containing a slash, or if the normal form reaches no queue.
         """
         exchange, _, routing_key = message.url.removeprefix("rabbitmq://").rpartition("/")
         decoded = exchange_and_key(message.url)
@@ -190,10 +190,10 @@ class _Connection:
             raise ConnectionError("the broker has rejected the message: a queue may be full")
 
     def _next_channel_number(self) -> int | None:
-        """Return a free channel number, in rotation; None if there is none.
+        """Return a free channel number, in rotation, or None if there is none.
 
-        Left to itself, aiormq may reuse the number of a channel that the broker has just closed, before it
-        has acknowledged the close. The broker then closes the whole connection.
+        By default, aiormq may reuse the number of a channel that the broker just closed before acknowledging
+        the close. The broker then closes the whole connection.
         """
         if (transport := self._transport()) is not None:
             count = transport.connection.connection_tune.channel_max or _CHANNELS_MAX
@@ -204,20 +204,20 @@ class _Connection:
         return None
 
     def _transport(self) -> Any:
-        """Return the transport of the connection while that is open, and otherwise None."""
+        """Return the connection's transport while it is open, otherwise None."""
         is_opened = self._opening.done() and not self._opening.cancelled() and not self._opening.exception()
         transport = self._client.transport if is_opened else None
         return transport if transport is not None and transport.connection.is_opened else None
 
 
 def _retrieve_exception(task: asyncio.Task[Any]) -> None:
-    """Keep asyncio from logging the failure of a task that nobody awaits any more."""
+    """Keep asyncio from logging the failure of a task that is no longer awaited."""
     if not task.cancelled():
         task.exception()
 
 
 def broker_url(configured: str | None) -> str:
-    """Return the broker's URL if it is well-formed. Errors about a malformed one would quote its password."""
+    """Return the broker's URL after validating it. aio-pika's own errors would quote the password."""
     url = configured or os.environ.get(VARIABLE, "")
     if not url:
         raise ValueError(f"no broker is known: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")

@@ -1,8 +1,8 @@
 """Keeps a message that aiormq cannot decode from blocking its queue.
 
-RabbitMQ passes on whatever a producer has sent, such as a binary correlation id, or a timestamp in
-nanoseconds. aiormq closes the connection on such a frame, and the broker then redelivers the same message
-forever. So the fields that aiormq would fail on are removed before it reads the frame.
+RabbitMQ forwards whatever a producer sends, such as a binary correlation id or a timestamp in nanoseconds.
+aiormq closes the connection on such a frame, and the broker then redelivers the message forever. This module
+strips the offending fields before aiormq reads the frame.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class TolerantConnection(Connection):
 
     @staticmethod
     async def _rpc(*arguments: Any, **options: Any) -> Any:
-        """Send a request of the handshake. In aiormq 6.8, no other method has access to the stream."""
+        """Send a handshake request. In aiormq 6.8, no other method has access to the stream."""
         receiver = options.get("frame_receiver")
         if receiver and isinstance(receiver.reader, asyncio.StreamReader):
             receiver.reader = _FilteredStream(receiver.reader)
@@ -32,7 +32,7 @@ class TolerantConnection(Connection):
 
 
 class _FilteredStream:
-    """The methods of a `StreamReader` that aiormq uses. It never reads across the end of a frame."""
+    """The subset of `StreamReader` that aiormq uses. A read never crosses a frame boundary."""
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
@@ -59,8 +59,8 @@ def _decodable(frame_type: int, payload: bytes) -> bytes:
         try:
             header.unmarshal(payload)
         except Exception:  # the properties before the invalid one have been decoded
-            found = (header.properties.headers or {}).items()
-            headers: dict[str, Any] = {name: value for name, value in found if isinstance(value, str | int)}
+            items = (header.properties.headers or {}).items()
+            headers: dict[str, Any] = {name: value for name, value in items if isinstance(value, str | int)}
             header.properties = Basic.Properties(message_id=header.properties.message_id, headers=headers)
             return header.marshal()
     return payload

@@ -1,21 +1,21 @@
 """Reads a RabbitMQ queue for a `Consumer`.
 
-RabbitMQ distributes a queue's messages among all its subscribers, which would lose the order of a key. So one
-process reads at a time, and the others stand by, while the relays of all of them deliver. The lock is an
-exclusive queue, which the broker deletes when its connection ends. An exclusive subscription would not do:
-quorum queues ignore that flag, and queues with a single active consumer refuse it.
+RabbitMQ distributes a queue's messages among all subscribers, which would break per-key ordering. Only one
+process therefore reads at a time while the others stand by, although all their relays deliver. The lock is an
+exclusive queue, which the broker deletes when its connection closes. An exclusive subscription would not
+work: quorum queues ignore that flag, and queues with a single active consumer reject it.
 
-The broker does not always say that a subscription has ended. While RabbitMQ 4 starts, it already accepts
-clients, but takes its classic queues for crashed. If one is deleted then, its subscribers are not told, and
-stay attached to a queue that has no name any more. So an idle reader asks about its queue.
+The broker does not always report that a subscription ended. During startup, RabbitMQ 4 accepts clients but
+treats its classic queues as crashed. If one is deleted then, its subscribers are not notified and stay
+attached to a nameless queue. An idle reader therefore polls its queue.
 
-Once it subscribes, no request has a timeout. On a slow link an answer waits behind the prefetched messages,
-and closing the connection would count against the delivery limit of each. Heartbeats end a dead connection.
+After subscribing, requests have no timeout. On a slow link a response queues behind prefetched messages, and
+closing the connection would count against their delivery limits. Heartbeats detect a dead connection.
 
-The memory for prefetched messages is limited here. RabbitMQ limits only their number: it does not implement
-AMQP's `prefetch_size`. Nor can a reader just stop reading its socket, since either side would soon close the
-connection, which counts against the delivery limit of each message. So bodies beyond the limit wait in
-temporary files, which have no name.
+The reader itself limits the memory used by prefetched messages, since RabbitMQ limits only their number and
+does not implement AMQP's `prefetch_size`. The reader cannot simply stop reading its socket, because either
+side would soon close the connection, which counts against each message's delivery limit. Bodies beyond the
+limit are therefore spilled to anonymous temporary files.
 """
 
 from __future__ import annotations
@@ -32,25 +32,25 @@ from .rabbitmq import CLOSE_S_MAX, broker_url
 
 LOCK_SUFFIX: Final = ".quorumlog-lock"
 STANDBY_S: Final = 5.0
-"""How often a process that stands by tries to take the lock. The broker logs each failure."""
+"""How often a standby process tries to acquire the lock. The broker logs each failure."""
 _CHECK_S: Final = 1.0
 """How often an idle reader checks that it still has its subscription."""
 _MISSES_MAX: Final = 5
-"""After this many checks in a row without a subscriber, the subscription is gone. One proves nothing, since a
-quorum queue also reports none while its leader does not answer."""
+"""The number of consecutive checks without a subscriber after which the subscription counts as lost. One
+check is not enough, since a quorum queue also reports none while its leader is unresponsive."""
 _PRIORITY: Final = "x-priority"
-"""An argument of a subscription that queues accept, and streams refuse. AMQP has no request for the type."""
+"""A subscription argument that queues accept and streams reject. AMQP cannot query a queue's type."""
 
 PREFETCH_RECORDS_MAX: Final = 2 * BATCH_RECORDS_MAX
 PREFETCH_BYTES_MAX: Final = 4 * BATCH_BYTES_MAX
-"""A few batches, so that the next one is there when one is stored."""
+"""A few batches, so that the next batch is ready as soon as one is stored."""
 
 
 class RabbitMqReader:
-    """The reader for `rabbitmq://`. It needs aio-pika, and uses the client below that, aiormq."""
+    """The reader for `rabbitmq://`. It needs aio-pika, and uses its underlying client, aiormq."""
 
     def __init__(self, url: str | None, source: str, timeout_s: float, id_header: str = "") -> None:
-        import aio_pika  # noqa: F401 - so that a missing package is reported at the start
+        import aio_pika  # noqa: F401 - so that a missing package is reported at startup
 
         self._url = broker_url(url)
         self._timeout_s = timeout_s
@@ -74,7 +74,7 @@ class RabbitMqReader:
             async with asyncio.timeout(self._timeout_s):
                 await connection.connect()
             while (channel := await self._try_lock(connection)) is None:
-                self.problem = ""  # it stands by, as it should
+                self.problem = ""  # standing by is not a problem
                 await asyncio.sleep(STANDBY_S)
             self._channel = channel
             async with asyncio.timeout(self._timeout_s):
@@ -105,8 +105,8 @@ class RabbitMqReader:
         if not self._id_header:
             return record
         headers = dict(record.headers)
-        found = record.key if self._id_header == RABBITMQ_KEY_HEADER else headers.pop(self._id_header, None)
-        if message_id := _as_bytes(found):
+        value = record.key if self._id_header == RABBITMQ_KEY_HEADER else headers.pop(self._id_header, None)
+        if message_id := _as_bytes(value):
             return record._replace(id=message_id, headers=headers)
         problem = (
             f"it has no readable header {self._id_header!r}, so its duplicates cannot be recognized."
@@ -143,11 +143,11 @@ class RabbitMqReader:
         raise ConnectionError("the connection was closed, or the queue was deleted")
 
     def _is_subscribed(self) -> bool:
-        """Return whether the subscription exists, as far as the broker has said."""
+        """Return whether the subscription exists, as far as the broker has reported."""
         return not self._channel.is_closed and bool(self._channel.consumers)
 
     async def _try_lock(self, connection: Any) -> Any:
-        """Return a channel of a connection that holds the lock; None if another one holds it."""
+        """Try to acquire the lock. Return a channel, or None if another connection holds the lock."""
         from aiormq import ChannelLockedResource
 
         async with asyncio.timeout(self._timeout_s):
@@ -166,17 +166,17 @@ class RabbitMqReader:
 
 
 class _SubscriptionCheck:
-    """Finds out that the queue of a subscription was deleted, or replaced by another of the same name."""
+    """Detects that a subscription's queue was deleted, or replaced by another with the same name."""
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
-        """A separate channel, because the broker closes one on which it refuses a request."""
+        """A separate channel, because the broker closes any channel on which it rejects a request."""
         self._is_allowed = True
         self._running: asyncio.Task[None] | None = None
         self.misses = 0
 
     def poll(self, queue: str) -> None:
-        """Raise what the last check has found, and start the next. Reading does not wait for its answer."""
+        """Raise the last check's error, if any, and start the next check without waiting for it."""
         if self._running:
             if not self._running.done():
                 return
@@ -226,8 +226,8 @@ class Prefetched:
         return self._queue.empty()
 
     async def put(self, message: Any) -> None:
-        """Add a message of aiormq."""
-        file = _written(message.body) if self._bytes + len(message.body) > PREFETCH_BYTES_MAX else None
+        """Add an aiormq message."""
+        file = _spill(message.body) if self._bytes + len(message.body) > PREFETCH_BYTES_MAX else None
         body = b"" if file else message.body
         self._bytes += len(body)
         self._queue.put_nowait(
@@ -248,8 +248,8 @@ class Prefetched:
                 file.close()
 
 
-def _written(body: bytes) -> IO[bytes] | None:
-    """Return a file with a body; None if there is no room for one, so that the body must stay in memory."""
+def _spill(body: bytes) -> IO[bytes] | None:
+    """Write a body to a temporary file. Return None on failure, in which case the body stays in memory."""
     with suppress(OSError), ExitStack() as on_failure:
         file = on_failure.enter_context(TemporaryFile())
         file.write(body)

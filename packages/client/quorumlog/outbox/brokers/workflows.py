@@ -1,10 +1,10 @@
 """The transports to the coordinator: `workflow://start`, `workflow://message` and `topic://NAME`.
 
-For workflows, the payload is the body of a request to the coordinator. A row has no address and no
-credential: those are the relay's.
+For workflows, the payload is the body of a request to the coordinator. The address and credentials come from
+the relay, not from the row.
 
-A topic fans out to all its subscribers. A message counts as delivered once all subscribers have processed it.
-So each subscriber gets the messages of a key in order.
+A topic fans out to all its subscribers. A message counts as delivered once all of them have processed it, so
+each subscriber receives a key's messages in order.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ _PATHS: Final = {
     START_WITH_FINGERPRINT_URL: (f"/v1/workflows/{WITH_FINGERPRINT}", holds.RESEND_START_PATH),
     MESSAGE_URL: ("/v1/workflows/message", holds.RESEND_MESSAGE_PATH),
 }
-"""Where a request goes at first, and after a restore."""
+"""The request path for each URL: the normal path, and the path for resending after a restore."""
 _RESENT: Final = "/resent/"
 
 
 class Restore(NamedTuple):
-    """The last restore of the cluster, with times by this process's clock."""
+    """The last restore of the cluster, with times on this process's clock."""
 
     id: int
-    """0 if there was none."""
+    """The restore id, or 0 if there was no restore."""
     resumed_s: float
     lost_since_s: float
-    """Nothing that was delivered earlier is lost; 0 if the backup shows no such time."""
+    """Nothing delivered before this time was lost. 0 if the backup does not show such a time."""
 
 
 def resent_url(url: str, restore: Restore) -> str:
-    """Return the URL of a row that is sent again. A relay that knows of no holds rejects it."""
+    """Return the URL for a resent row. A relay that does not support holds rejects it."""
     return f"{url.partition(_RESENT)[0]}{_RESENT}{restore.id}"
 
 
@@ -61,14 +61,14 @@ class WorkflowRequests(Transport):
     def __init__(self, urls: str | None, token: str | None, tls: TlsFiles, timeout_s: float) -> None:
         self._nodes = nodes_at(LoopIo(), urls, token, timeout_s, tls)
         self.known_restore = 0
-        """The id of the restore whose losses are reopened (`Resender`)."""
+        """The id of the restore whose lost messages have been reopened (`Resender`)."""
         self._has_new_restore = asyncio.Event()
 
     async def close(self) -> None:
         await self._nodes.close()
 
     async def deliver(self, message: Message) -> AttemptResult:
-        """Send the request, which is idempotent. It is delivered once it is stored as the ack policy asks."""
+        """Send the idempotent request. It counts as delivered once stored according to the ack policy."""
         url, is_resent, _ = message.url.partition(_RESENT)
         if url not in _PATHS:
             return failed(f"{message.url}: this relay does not know the request. Upgrade it")
@@ -87,7 +87,7 @@ class WorkflowRequests(Transport):
         return SUCCESS
 
     async def last_restore(self) -> Restore:
-        """Ask for the last restore. Raises TransactionError without an answer, ConnectionError if refused."""
+        """Fetch the last restore. Raises TransactionError if unanswered, or ConnectionError if rejected."""
         self._has_new_restore.clear()
         reply = await self._nodes.post_native(holds.RESTORE_PATH, "{}")
         if reply.status != 200:
@@ -98,7 +98,7 @@ class WorkflowRequests(Transport):
         return Restore(restored, restored + ahead_s, since and since + ahead_s)
 
     async def wait_for_restore(self, timeout_s: float) -> None:
-        """Wait until a delivery meets a restore that is not known, or the time is over."""
+        """Wait until a delivery encounters an unknown restore, or the timeout expires."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._has_new_restore.wait()

@@ -1,13 +1,13 @@
-"""Calls a consumer's function for the messages of one key or partition, each in a transaction of its own.
+"""Calls a consumer's function for the messages of one key or partition, each in its own transaction.
 
-A message passes the same barrier as if a participant had received it over HTTP. So it takes effect once,
-whichever process attempts it, and in whichever form.
+A message goes through the same barrier as if a participant had received it over HTTP, so it takes effect
+once, whichever process attempts it and in whichever form.
 
-Only what the function does counts against a message, and can get it reversed. An attempt that meets an
-error of the database that is not about the data, or that ends before the function is called, is retried
-without being counted.
+Only the function's own failures count against a message and can get it reversed. An attempt that hits a
+database error unrelated to the data, or that fails before the function is called, is retried without being
+counted.
 
-pydantic's own text has the keys of dictionaries, and whatever the service's validators quote.
+Payload errors omit pydantic's messages, which contain dictionary keys and whatever validators quote.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from ..table import ASKING, REASON_CHARACTERS_MAX, Message
 from .inbox import received
 
 SERIES_S_MAX: Final = 0.25
-"""After this time a series begins no further message, and leaves its thread to another job."""
+"""After this long, a series starts no more messages and yields its thread to another job."""
 _TEXT_CHARACTERS_MAX: Final = 200
-"""The length of an exception's text, so that a stored reason has room for the file and line."""
+"""The maximum length of an exception's text, leaving space in a stored reason for the file and line."""
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
 Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
@@ -51,13 +51,13 @@ class Outcome(NamedTuple):
     """The results for consecutive messages of a job."""
 
     results: Sequence[AttemptResult] = ()
-    """The results of the first messages. Only the last one can be anything but a success."""
+    """The results of the leading messages. All but the last are successes."""
     alone: int = 0
     """How many of the following messages must not share a transaction."""
 
 
 class Function:
-    """A consumer's function. Creating this raises TypeError if it has the wrong parameters."""
+    """A consumer's function. The constructor raises TypeError if its signature is wrong."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -66,11 +66,11 @@ class Function:
         self._package = _package_of(getattr(getattr(function, "func", function), "__module__", None))
 
     def call(self, message: Message, handle: Any) -> Awaitable[None] | None:
-        """Call it with the handle of an open transaction, and discard its result."""
+        """Call the function with the handle of an open transaction, and discard its result."""
         resume_trace(message.trace)
         try:
             payload = _parse(message.payload.encode(), self._payload_type)
-        except InvalidPayload as mismatch:  # no refusal, since the service's next deploy may know the payload
+        except InvalidPayload as mismatch:  # not a refusal: the service's next deploy may accept the payload
             raise PayloadMismatch(describe_mismatch(mismatch, self._payload_type)) from None
         answer = self._function(handle, payload, *([received(message)] if self._takes_message else []))
         return _discard(answer) if inspect.isawaitable(answer) else None
@@ -80,29 +80,29 @@ class Function:
         if isinstance(error, PayloadMismatch):
             return AttemptResult(verdict, str(error), error=error, place=str(error))
         frames = list(traceback.walk_tb(error.__traceback__))
-        frame, line = next((each for each in reversed(frames) if self._is_own(each[0])), frames[-1])
+        frame, line = next((each for each in reversed(frames) if self._is_user_code(each[0])), frames[-1])
         path = frame.f_code.co_filename
         text = redact(str(error).partition("\n")[0])  # drivers quote values in the other lines
         reason = f"{type(error).__name__}: {text[:_TEXT_CHARACTERS_MAX]} ({PurePath(path).name}:{line})"
         return AttemptResult(verdict, reason, error=error, place=f"{path}:{line}")
 
-    def _is_own(self, frame: FrameType) -> bool:
-        """Return whether code is in the function's package, or else is not that of Python or a library."""
+    def _is_user_code(self, frame: FrameType) -> bool:
+        """Return whether a frame is in the function's package, or outside the stdlib and site-packages."""
         package, path = _package_of(frame.f_globals.get("__name__")), PurePath(frame.f_code.co_filename)
-        if package == "quorumlog" or path.name.startswith("<"):  # code that was generated
+        if package == "quorumlog" or path.name.startswith("<"):  # generated code
             return False
         is_installed = "site-packages" in path.parts or "dist-packages" in path.parts
         return package == self._package or not (is_installed or path.is_relative_to(_STANDARD_LIBRARY))
 
 
 class Series:
-    """Consecutive messages of a job. `run` may be in another thread than `outcomes`."""
+    """Consecutive messages of a job. `run` and `outcomes` may be called from different threads."""
 
     def __init__(self, function: Function, messages: Sequence[Message], timeout_s: float) -> None:
         self.current = messages[0]
-        """The message that was begun last."""
+        """The most recently started message."""
         self.began_at = time.monotonic()
-        """When the current message was begun."""
+        """When the current message was started."""
         self._function = function
         self._messages = messages
         self._timeout_s = timeout_s
@@ -117,14 +117,14 @@ class Series:
             self.current = message
             result = await self._connect_and_attempt(use)
             if result.verdict is Verdict.DEFERRED and self._is_called and message.is_new:
-                # Only a second attempt tells an outage that has just begun from an error of this message.
+                # Only a second attempt distinguishes a new outage from an error caused by this message.
                 result = await self._connect_and_attempt(use)
             self.results.append(result)
             if result != SUCCESS or time.monotonic() > until:
                 return
 
     def outcomes(self, interruption: AttemptResult | None) -> list[Outcome]:
-        """Return the outcome, as that of the only part. `interruption` says why `run` has not ended."""
+        """Return the outcome as a one-item list. `interruption` is the reason that `run` did not finish."""
         results = self.results.copy()
         is_open = len(results) < len(self._messages) and self._messages[len(results)] is self.current
         if interruption and is_open:
@@ -136,7 +136,7 @@ class Series:
         self.began_at, self._is_called = time.monotonic(), False
         try:
             result: AttemptResult = await use(self._attempt)
-        except Exception as error:  # it got no connection
+        except Exception as error:  # connecting failed
             return self._function.failure(error, Verdict.DEFERRED)._replace(is_outage=True)
         return result
 
@@ -156,12 +156,12 @@ class Series:
         return SUCCESS
 
     def _failure(self, database: Database, error: Exception) -> AttemptResult:
-        is_of_database = is_fault_of_database(database, error)
-        # A mistake in the program's use of its database is no reason to give a message up either.
-        if self._is_called and not is_of_database and not isinstance(error, WrongUse):
+        is_database_fault = is_fault_of_database(database, error)
+        # Misuse of the database by the program is also no reason to give up on a message.
+        if self._is_called and not is_database_fault and not isinstance(error, WrongUse):
             return self._function.failure(error, Verdict.FAILED)
         result = self._function.failure(error, Verdict.DEFERRED)
-        return result._replace(is_outage=is_of_database and not self._is_called)
+        return result._replace(is_outage=is_database_fault and not self._is_called)
 
     def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
         self._is_called = True
@@ -182,7 +182,7 @@ async def _discard(answer: Awaitable[Any]) -> None:
 
 
 def _required_arguments(function: object) -> int:
-    """Return with how many positional arguments the function is called: 2, or 3 if it needs them."""
+    """Return the number of positional arguments to pass: 2, or 3 if the function requires them."""
     for count in (2, 3):
         if callable(function) and parameters_of(function).accepts(count):
             return count
@@ -190,11 +190,11 @@ def _required_arguments(function: object) -> int:
 
 
 class PayloadMismatch(ValueError):
-    """A payload does not fit the annotation of a consumer's function."""
+    """A payload does not match the annotation of a consumer's function."""
 
 
 def describe_mismatch(refusal: Exception, annotation: Any) -> str:
-    """Return the path of each field that does not fit, with pydantic's code for its error."""
+    """Describe a mismatch by the path and pydantic error code of each invalid field."""
     text = "the payload does not fit the annotation of the function"
     error: Any = next((each for each in causes(refusal) if hasattr(each, "errors")), None)
     if error is None or (adapter := adapter_for(annotation)) is None:
@@ -207,7 +207,7 @@ def describe_mismatch(refusal: Exception, annotation: Any) -> str:
 
 
 def _field_names(schema: Any) -> Iterator[str]:
-    """Yield the names and aliases that the models in a core schema of pydantic declare."""
+    """Yield the names and aliases declared by the models in a pydantic core schema."""
     if isinstance(schema, dict):
         if isinstance(schema.get("fields"), dict):
             yield from schema["fields"]

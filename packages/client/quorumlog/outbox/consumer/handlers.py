@@ -1,26 +1,26 @@
 """Schedules the calls of a consumer's function: which key runs when, in which thread, and for how long.
 
-The relay hands over the next messages of a key or a partition, as a job. Jobs wait in one queue, and up to
-`concurrency` run at once, each as a `Series` of transactions. If the service lets messages share
-transactions, the waiting jobs are divided among the free threads instead, as a `Batch` for each.
-With an asynchronous database, tasks take the place of threads.
+The relay hands over the next messages of a key or partition as a job. Jobs wait in one queue, and up to
+`concurrency` run concurrently, each as a `Series` of transactions. If the service lets messages share
+transactions, the waiting jobs are instead divided among the free threads, with one `Batch` each. With an
+asynchronous database, tasks replace threads.
 
-A thread cannot be interrupted. So a call that exceeds the timeout keeps its thread until it returns, and its
-message is not attempted again by this process meanwhile. Only its end shows whether it has failed, or has
-merely waited for a lock. So that is what counts, as the result of the message's next attempt.
+A thread cannot be interrupted, so a call that exceeds the timeout keeps its thread until it returns, and this
+process does not retry the message meanwhile. Only the call's eventual result shows whether it failed or
+merely waited for a lock, so that result is reported for the message's next attempt.
 
-A `Batch` calls the function for several messages in one transaction. The function runs in a savepoint. A
-batch decides only the plain cases. Whatever its other messages may have caused is left to a transaction of
-its own (`attempts.py`), and so counts against no message:
+A `Batch` calls the function for several messages in one transaction, each in a savepoint. It settles only the
+simple cases. Any failure that another message could have caused is retried in a separate transaction
+(`attempts.py`), and so does not count against any message:
 
-    in a batch                                       what follows
+    in a batch                                       result
     -----------------------------------------------  ---------------------------------------------------------
     the function returns, or refuses                 the outcome commits with the batch
     it raises another exception, or refuses after    its savepoint is rolled back, and it runs alone
-    an error of the database
-    the barrier knows the message already            it runs alone, and gets the recorded outcome
-    the transaction fails as a whole, or times out   each message that was begun runs alone
-    the function commits by itself                   the earlier messages get their rows. Its own row is left
+    a database error
+    the barrier already has the message              it runs alone, and gets the recorded outcome
+    the transaction fails as a whole, or times out   each message that was started runs alone
+    the function commits on its own                  the earlier messages get their rows. Its own row is left
                                                      unfinished for an operator, as the barrier does
 """
 
@@ -53,15 +53,15 @@ from .attempts import Function, Outcome, Series, Use, refusal_of
 CLAIMED_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
 WAIT_S_MAX: Final = 10.0
-"""A claimed message is given back if it has not begun by then, since its lease must outlast its attempt."""
+"""A claimed message is released if it has not started by then, since its lease must outlast the attempt."""
 
 MESSAGES_MAX: Final = 60
-"""Messages in a batch. Each takes a savepoint, and more than 64 slow down all sessions of PostgreSQL."""
+"""Messages per batch. Each takes a savepoint, and more than 64 slow down every PostgreSQL session."""
 BATCH_S_MAX: Final = 0.05
-"""After this time a batch begins no further message."""
+"""After this long, a batch starts no more messages."""
 LOCK_WAIT_MS: Final = 10
-"""How long a batch waits for a lock of PostgreSQL. It holds those of other messages meanwhile, so it must
-give way long before the server looks for a deadlock, whose victim could be the service's own transaction."""
+"""How long a batch waits for a PostgreSQL lock. It holds other messages' locks meanwhile, so it must yield
+well before the server's deadlock detection, which could pick the service's own transaction as the victim."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -73,7 +73,7 @@ class _Job:
     messages: list[Message]
     """The messages that have no result yet."""
     alone: int
-    """How many of the next ones must not share a transaction."""
+    """How many of the next messages must not share a transaction."""
     results: list[AttemptResult] = field(default_factory=list)
     claimed_at: float = field(default_factory=time.monotonic)
     finished: asyncio.Event = field(default_factory=asyncio.Event)
@@ -100,18 +100,18 @@ class Handler:
         self._waiting: deque[_Job] = deque()
         self._running: set[asyncio.Task[None]] = set()
         self._overdue: set[str] = set()
-        """The ids of the messages whose calls have timed out, and still hold their threads."""
+        """The ids of the messages whose calls timed out but still hold their threads."""
         self._late_failures: dict[str, AttemptResult] = {}
-        """How such calls have failed, by message id. Some are never fetched, so it has a limit."""
+        """The eventual failures of those calls, by message id. Bounded, since some are never fetched."""
         self._idle_threads: list[io.DaemonThread] = []
         self._duration_s = 0.0
-        """A moving average of the time that an attempt takes; 0 before the first."""
+        """A moving average of the attempt duration, or 0 before the first attempt."""
 
     def adapt_to(self, database: Database) -> None:
-        """Learn what kind of database the service has, from a connection that has been used."""
+        """Adapt to the service's kind of database, given a connection that has already been used."""
         self._is_asynchronous = database.is_asynchronous
         if database.is_sqlite:
-            self._concurrency = 1  # it has one writer at a time
+            self._concurrency = 1  # SQLite has a single writer
         self._stop_sharing(database.why_not_shareable())
 
     def cost(self) -> int:
@@ -120,7 +120,7 @@ class Handler:
         return min(ceil(per_thread * (self._duration_s or CLAIMED_S) / CLAIMED_S), per_thread)
 
     def problem(self) -> str | None:
-        """Return why no call can begin, if all threads are held by calls that have timed out."""
+        """Return an error message if every thread is held by a timed-out call."""
         if len(self._overdue) < self._concurrency:
             return None
         return f"no thread is free: all calls of the function have exceeded {self._timeout_s:g} s"
@@ -141,7 +141,7 @@ class Handler:
             return [failure]
         job = _Job([first, *first.successors], alone=0 if first.is_new else 1)
         if not self._waiting:
-            asyncio.get_running_loop().call_soon(self._start)  # when all jobs of this poll have arrived
+            asyncio.get_running_loop().call_soon(self._start)  # after all of this poll's jobs have arrived
         self._waiting.append(job)
         try:
             async with asyncio.timeout(WAIT_S_MAX):
@@ -167,7 +167,7 @@ class Handler:
             logger.warning("messages do not share transactions, despite share_transactions: %s", reason)
 
     def _start(self) -> None:
-        """Give the waiting jobs to the free threads."""
+        """Assign waiting jobs to free threads."""
         while self._waiting and (free := self._concurrency - len(self._running)) > 0:
             task = asyncio.create_task(self._supervise(*self._take(free)))
             self._running.add(task)
@@ -175,31 +175,31 @@ class Handler:
             task.add_done_callback(lambda _: self._start())
 
     def _take(self, free: int) -> tuple[list[_Job], Series | Batch]:
-        """Take the work for one of `free` threads out of the queue."""
+        """Dequeue the work for one of the `free` threads."""
         first = self._waiting[0]
         if first.alone or not self._shares:
             self._waiting.popleft()
             messages = first.messages[: first.alone] if self._shares else first.messages
             return [first], Series(self._function, messages, self._timeout_s)
         jobs_max = ceil(len(self._waiting) / free)
-        if self._duration_s:  # for a quick function, a few full batches are cheaper than one for each thread
+        if self._duration_s:  # for a fast function, a few full batches are cheaper than one per thread
             jobs_max = max(jobs_max, int(BATCH_S_MAX / self._duration_s))
         jobs: list[_Job] = []
-        parts, room = [], MESSAGES_MAX
-        while room and len(jobs) < jobs_max and self._waiting and not self._waiting[0].alone:
+        parts, capacity = [], MESSAGES_MAX
+        while capacity and len(jobs) < jobs_max and self._waiting and not self._waiting[0].alone:
             jobs.append(self._waiting.popleft())
-            parts.append(jobs[-1].messages[:room])
-            room -= len(parts[-1])
-        if room == MESSAGES_MAX - 1:
+            parts.append(jobs[-1].messages[:capacity])
+            capacity -= len(parts[-1])
+        if capacity == MESSAGES_MAX - 1:
             return jobs, Series(self._function, parts[0], self._timeout_s)
         return jobs, Batch(self._function, parts, self._timeout_s)
 
     async def _supervise(self, jobs: Sequence[_Job], work: Series | Batch) -> None:
-        """Run the work, and settle its jobs when it ends or times out. Return when its thread is free."""
+        """Run the work, and settle its jobs when it finishes or times out. Return when its thread is free."""
         began_at, running = time.monotonic(), self._launch(work)
         try:
-            while not running.done() and (left_s := work.began_at + self._timeout_s - time.monotonic()) > 0:
-                await asyncio.wait([running], timeout=left_s)
+            while not running.done() and (wait_s := work.began_at + self._timeout_s - time.monotonic()) > 0:
+                await asyncio.wait([running], timeout=wait_s)
             if not running.done():
                 self._overdue.add(message_id := work.current.id)
                 running.add_done_callback(lambda _: self._end_overdue(message_id, work))
@@ -230,7 +230,7 @@ class Handler:
         )
         return running
 
-    # Each transaction gets a copy of the context variables, so that none sees what another has set.
+    # Each transaction gets a copy of the context variables, to isolate it from the others.
 
     async def _use(self, body: Callable[[Database], Coroutine[Any, Any, Any]]) -> Any:
         return copy_context().run(use_in_request_scope, self._connect, body)
@@ -239,7 +239,7 @@ class Handler:
         return await asyncio.create_task(use(self._connect, body))
 
     def _interruption(self, running: asyncio.Future[None]) -> AttemptResult | None:
-        """Return the result for a call that has not come to a proper end; None if the work has."""
+        """Return the result for a call that did not finish normally, or None if it did."""
         if not running.done():
             timeout = f"the function has not returned within {self._timeout_s:g} s"
             return failed(timeout) if self._is_asynchronous else deferred(timeout)
@@ -251,7 +251,7 @@ class Handler:
     def _settle(
         self, jobs: Sequence[_Job], work: Series | Batch, interruption: AttemptResult | None, elapsed_s: float
     ) -> None:
-        """End the jobs that are over, and queue the others again."""
+        """Finish the completed jobs, and requeue the others."""
         outcomes = work.outcomes(interruption)
         if isinstance(work, Batch):
             self._stop_sharing(work.why_not_shareable)
@@ -259,32 +259,32 @@ class Handler:
         self._duration_s += (duration_s - self._duration_s) / 8 if self._duration_s else duration_s
         for job, (results, alone) in zip(jobs, outcomes, strict=True):
             job.results += results
-            rest = job.messages[len(results) :]
-            job.messages = list(takewhile(lambda each: each.id not in self._overdue, rest))
+            remaining = job.messages[len(results) :]
+            job.messages = list(takewhile(lambda each: each.id not in self._overdue, remaining))
             job.alone = max(job.alone - len(results), alone)
             is_late = time.monotonic() - job.claimed_at >= (CLAIMED_S if job.results else WAIT_S_MAX)
             if is_late or not job.messages or (results and results[-1] != SUCCESS):
                 job.finished.set()
-            elif not job.finished.is_set():  # or the relay has stopped
+            elif not job.finished.is_set():  # already set if the relay stopped
                 self._waiting.append(job)
 
 
 class Batch:
-    """One transaction. `run` may be in another thread than `outcomes`."""
+    """Messages sharing one transaction. `run` and `outcomes` may be called from different threads."""
 
     def __init__(self, function: Function, parts: Sequence[Sequence[Message]], timeout_s: float) -> None:
-        """Create a batch, each of whose `parts` has consecutive messages of one job."""
+        """Create a batch. Each of the `parts` holds consecutive messages of one job."""
         self.current = parts[0][0]
-        """The message that was begun last."""
+        """The most recently started message."""
         self.began_at = time.monotonic()
         self.why_not_shareable: str | None = None
-        """What it has found out about the function, if that must not share transactions."""
+        """Why the function must not share transactions, if the batch discovered a reason."""
         self._function = function
         self._parts = parts
         self._timeout_s = timeout_s
         self._barrier = SharedBarrier()
         self._results: list[list[AttemptResult | None]] = [[] for _ in parts]
-        """The results of each part's messages that were begun. None means: run it alone."""
+        """The results of each part's started messages. None means that the message must run alone."""
         self._has_begun = self._is_committed = False
 
     async def run(self, use: Use) -> None:
@@ -292,12 +292,12 @@ class Batch:
             await use(self._transact)
         except Exception:
             end = partial(self._barrier.end_if_committed, culprit=_call(self.current))
-            with suppress(Exception):  # the messages run alone next, and report it if it lasts
+            with suppress(Exception):  # the messages run alone next, which reports a persistent error
                 if await use(partial(transact, body=end)):
                     self.why_not_shareable = "the function has committed by itself"
 
     def outcomes(self, interruption: AttemptResult | None) -> list[Outcome]:
-        """Return the outcome of each part. An interruption is no single message's failure."""
+        """Return the outcome of each part. An interruption is not blamed on any message."""
         if not self._is_committed:
             first, *others = map(len, self._results)
             return [Outcome(alone=begun) for begun in (max(first, 1), *others)]
@@ -312,7 +312,7 @@ class Batch:
             raise RuntimeError("a batch is not repeated after a conflict")
         self._has_begun = True
         await database.limit_lock_waits()
-        if database.is_postgres:  # the timeouts free the locks of all if one call hangs
+        if database.is_postgres:  # the timeouts release every message's locks if one call hangs
             limit_ms = ceil(min(self._timeout_s, 24 * 3600) * 1000)
             limits = (
                 f"CASE WHEN current_setting('{name}') = '0' THEN set_config('{name}', '{limit_ms}', true) END"
@@ -321,23 +321,23 @@ class Batch:
             await database.select(
                 f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true), {', '.join(limits)}"
             )
-        known = await self._barrier.begin(database, [_call(each) for part in self._parts for each in part])
+        recorded = await self._barrier.begin(database, [_call(each) for part in self._parts for each in part])
         await database.set_savepoint()
-        await self._attempt_in_turn(database, known)
+        await self._attempt_in_turn(database, recorded)
         await database.release_savepoint()
         await self._barrier.end(database)
 
-    async def _attempt_in_turn(self, database: Database, known: set[Call]) -> None:
+    async def _attempt_in_turn(self, database: Database, recorded: set[Call]) -> None:
         """Attempt each part up to the first message that does not succeed, until the time is up."""
         until = time.monotonic() + min(BATCH_S_MAX, self._timeout_s)
         for part, results in zip(self._parts, self._results, strict=True):
             for message in part:
                 self.current = message
                 results.append(None)
-                if _call(message) not in known:
+                if _call(message) not in recorded:
                     results[-1] = await self._attempt(database, message)
                     database.expire_objects()
-                if reason := database.why_not_shareable():  # the function has added a listener
+                if reason := database.why_not_shareable():  # the function added a listener
                     self.why_not_shareable = reason
                     raise RuntimeError(reason)
                 if time.monotonic() > until:
@@ -346,7 +346,7 @@ class Batch:
                     break
 
     async def _attempt(self, database: Database, message: Message) -> AttemptResult | None:
-        """Call the function in the savepoint, and set the next one. Return None if it must run alone."""
+        """Call the function in the savepoint, and set the next one. Return None if a solo run is needed."""
         try:
             await database.do(partial(self._function.call, message))
         except Exception as error:

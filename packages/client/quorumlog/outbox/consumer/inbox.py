@@ -1,14 +1,14 @@
 """Stores what a `Consumer` receives in its own outbox table, as messages to its own service.
 
-A row's URL names the consumer and its source. The row has none of the consumer's settings: the process that
-delivers it uses those that it has then. A stored row may have HTTP URLs instead. A function gets those
-too. A consumer with a URL calls the stored ones, which alone tell the sources of one name apart.
+A row's URL names the consumer and its source. The row holds none of the consumer's settings, so the
+delivering process uses its current ones. A stored row may have HTTP URLs instead. A function receives such
+rows too. A consumer with a URL calls the stored URLs, since only they distinguish one name's sources.
 
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates.
 
-A record that cannot be delivered is stored too, in base64, and is never due. Like any stuck message, it is
-listed with its reason. If the consumer's settings may be the cause, its row also keeps the rest of the
-record, and is read again whenever the consumer subscribes.
+An undeliverable record is also stored, in base64, and is never due. Like any stuck message, it is listed with
+its reason. If the consumer's settings may be the cause, the row also keeps the rest of the record, and is
+reparsed whenever the consumer subscribes.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from ..relay.partitions import rewind
 from ..table import Message, as_stored, insert, now_ms, trace_metadata
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
-"""Such rows share a statement. Larger ones could exceed MySQL's `max_allowed_packet` together."""
+"""Rows up to this size share a statement. Larger ones could exceed MySQL's `max_allowed_packet`."""
 _METADATA_BYTES_MAX: Final = 60_000
 """MySQL's column holds 65,535, and a reversal adds its reason."""
 _NEVER_UNIX_MS: Final = 1 << 52
@@ -56,14 +56,14 @@ Columns: TypeAlias = dict[str, str | int]
 
 
 class ReceivedMessage(NamedTuple):
-    """What a consumer's function gets as its third argument, if it has one.
+    """Message metadata, passed to a consumer's function if it takes a third argument.
 
     Text that is not UTF-8 has surrogate escapes, so `.encode(errors="surrogateescape")` restores its bytes.
 
     Attributes:
-        id: The id by which duplicates are recognized, such as the one that `outbox.add` returned.
-        key: Its ordering key, or "".
-        headers: Its headers, except for those that carry its id and its key.
+        id: The deduplication id, such as the id that `outbox.add` returned.
+        key: The ordering key, or "".
+        headers: The headers, except those that carry the id and the key.
     """
 
     id: str
@@ -77,16 +77,16 @@ class Entry(NamedTuple):
     message_id: str
     rows: list[Columns]
     problem: str = ""
-    """Why it cannot be delivered."""
+    """Why the record cannot be delivered."""
 
 
 class Inbox(NamedTuple):
-    """The settings of one consumer. No URL comes from a record."""
+    """The settings of one consumer. URLs are never taken from a record."""
 
     name: str
     source: str
     url: str
-    """The participant's URL; "" if the consumer has a function."""
+    """The participant's URL, or "" if the consumer has a function."""
     reverse: str
     check_back: str
     failures_max: int
@@ -95,7 +95,7 @@ class Inbox(NamedTuple):
     """`Reader.identify` of the broker."""
 
     def entry(self, record: Record) -> Entry:
-        """Return the rows for a record. There are several only for one that is too large for a statement."""
+        """Return the entry for a record. It has several rows only if it is too large for one statement."""
         return self._entry(record, self.identify(record))
 
     def _entry(self, original: Record, record: Record) -> Entry:
@@ -111,7 +111,7 @@ class Inbox(NamedTuple):
             "url": url,
             "reverse_url": "",
             "failures_max": self.failures_max,
-            "may_have_arrived": int(not self.url),  # asking a function's barrier costs nothing
+            "may_have_arrived": int(not self.url),  # querying a function's barrier costs nothing
         }
         payload = ""
         try:
@@ -135,14 +135,14 @@ class Inbox(NamedTuple):
             return Entry(as_name(message_id), _unreadable(row, record.body, text), text)
 
     async def find_unreadable(self, database: Database) -> list[int]:
-        """Return the numbers of the pending rows that are unreadable, for whichever consumer."""
+        """Return the numbers of the pending unreadable rows, for all consumers."""
         query = "SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND url = ?"
         return sorted(number for (number,) in await database.select(query, UNREADABLE_URL))
 
     async def read_again(self, numbers: Sequence[int], database: Database) -> list[str]:
-        """Make those of these rows deliverable that the present settings can read, and return their ids.
+        """Make the given rows deliverable if the current settings can read them, and return their ids.
 
-        Each keeps its number, and so its place in the order. One that turns out to be a duplicate is deleted.
+        Each row keeps its number, and thus its position. A row that turns out to be a duplicate is deleted.
         """
         await database.limit_lock_waits()
         is_unreadable = f"is_open + 0 = 1 AND url = '{UNREADABLE_URL}'"
@@ -156,7 +156,7 @@ class Inbox(NamedTuple):
             columns = ", ".join(f"{name} = ?" for name in row)
             update = f"UPDATE quorumlog_outbox SET {columns} WHERE number = ? AND {is_unreadable}"  # noqa: S608
             if not await database.execute(update, *row.values(), number):
-                continue  # an operator has dropped it, or another process has read it
+                continue  # an operator dropped it, or another process read it
             if row["id"] == old_id or await record_received(database, [entry.message_id], self.name):
                 ids.append(str(row["id"]))
                 partitions.add(partition_in(str(row["check_back"])))
@@ -167,24 +167,24 @@ class Inbox(NamedTuple):
         return ids
 
     async def _kept_entry(self, database: Database, number: int, metadata: Metadata) -> Entry | None:
-        """Return the entry for the record in an unreadable row; None if it is not ours, or was not kept."""
+        """Return the entry for an unreadable row's record, or None if it is not ours or was not kept."""
         if metadata.url != consumer_url(self.name, self.source) or not metadata.received:
             return None
         kept = json.loads(metadata.received)
         if "headers" not in kept and not self.url:
             return None
-        found = await database.select("SELECT payload FROM quorumlog_outbox WHERE number = ?", number)
-        if not found:
+        rows = await database.select("SELECT payload FROM quorumlog_outbox WHERE number = ?", number)
+        if not rows:
             return None
         message_id, key = (kept[name].encode(errors="surrogateescape") for name in ("id", "key"))
         trace = {"traceparent": metadata.traceparent, "tracestate": metadata.tracestate}
         record = Record(
-            message_id, key, b64decode(found[0][0]), kept.get("headers", trace), "", kept["partition"]
+            message_id, key, b64decode(rows[0][0]), kept.get("headers", trace), "", kept["partition"]
         )
         return self.entry(record) if "headers" in kept else self._entry(record, record)
 
     def with_settings(self, message: Message) -> Message:
-        """Return a message of this consumer with its present settings. Those that it lacks stay as stored."""
+        """Apply this consumer's current settings to a message. Unset settings keep their stored values."""
         if self.url and not message.url.startswith(CONSUMER_SCHEME):
             return message
         _, mark, metadata = message.check_back.partition("#")
@@ -215,7 +215,7 @@ class Inbox(NamedTuple):
 
 
 def _as_received(record: Record, row: Columns) -> str:
-    """Return what a function gets with a message and its row does not tell, as JSON; "" if nothing."""
+    """Return as JSON the `ReceivedMessage` fields that the row cannot supply, or "" if there are none."""
     fields: dict[str, object] = {}
     for name, column, value in (("id", "id", record.id), ("key", "message_key", record.key)):
         if value and without_consumer(str(row[column])).encode() != value:  # it is long, or binary
@@ -227,7 +227,7 @@ def _as_received(record: Record, row: Columns) -> str:
 
 
 def _as_kept(original: Record, message_id: bytes) -> str:
-    """Return an unreadable record without its body, as JSON. If its headers are too large, it has its id."""
+    """Serialize an unreadable record without its body. If the headers are too large, keep the id instead."""
     fields = {"key": _text(original.key), "partition": original.partition}
     headers = {name: _text(each) for name, each in original.headers.items()}
     forms = {"id": _text(original.id), "headers": headers}, {"id": _text(message_id)}
@@ -236,7 +236,7 @@ def _as_kept(original: Record, message_id: bytes) -> str:
 
 
 def received(message: Message) -> ReceivedMessage:
-    """Return what the broker has delivered beside the payload."""
+    """Return the metadata that the broker delivered with the payload."""
     key = "" if message.message_key == message.id else without_consumer(message.message_key)
     fields = {"id": without_consumer(message.id), "key": key, "headers": {}}
     return ReceivedMessage(**fields | json.loads(message.metadata.received or "{}"))
@@ -254,7 +254,7 @@ def _payload(record: Record) -> str:
         raise ValueError(f"its payload has {len(record.body)} bytes, over {PAYLOAD_BYTES_MAX}")
     try:
         text = record.body.decode() or "null"
-        json.loads(text, parse_int=str)  # `int` refuses very long numbers
+        json.loads(text, parse_int=str)  # `int` rejects very long numbers
     except (ValueError, RecursionError):
         raise ValueError("its payload is not JSON in UTF-8") from None
     return as_stored(text)
@@ -273,12 +273,12 @@ def _unreadable(row: Columns, body: bytes, problem: str) -> list[Columns]:
 def process_once(connection: Source, message_id: str | bytes, work: Work, *, consumer: str) -> Json:
     """Run `work` in a new transaction and commit, unless this consumer has processed this message before.
 
-    Acknowledge the message to the broker after this has returned.
+    Acknowledge the message to the broker after this returns.
 
     Args:
-        connection: The consumer's database, as for `Barrier.call`. It needs the table of
-            `quorumlog.create_table`. If it is asynchronous, await the result.
-        message_id: The header `message-id` in Kafka, or the property `message_id` in RabbitMQ.
+        connection: The consumer's database, as for `Barrier.call`. Call `quorumlog.create_table` on it first.
+            If it is asynchronous, await the result.
+        message_id: Kafka's `message-id` header, or RabbitMQ's `message_id` property.
         work: Called with a cursor, connection or session. It must neither commit nor roll back.
         consumer: A permanent name for this use of the message, such as its queue or consumer group: up to 128
             characters without spaces. Each name processes a message once. It is the barrier's branch id.

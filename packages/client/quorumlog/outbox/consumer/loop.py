@@ -1,9 +1,9 @@
 """The consumer, which moves messages from a broker into the outbox table, and runs a relay for them.
 
-On request, a `BarrierCleaner` deletes the consumer's old rows from the barrier's table. Each message leaves
-two: one from when it was stored, and one from when it was processed or given up. Both stay for as long as the
-message is pending or can be reopened, since its next attempt relies on them. The rows of other consumers and
-of participants are never touched.
+If enabled, a `BarrierCleaner` deletes the consumer's old rows from the barrier table. Each message leaves two
+rows: one when it is stored, and one when it is processed or given up. Both are kept while the message is
+pending or can be reopened, since its next attempt relies on them. Rows of other consumers and of participants
+are never touched.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ from .handlers import CLAIMED_S, Handler
 from .inbox import Inbox
 
 RETRY_S_MAX: Final = 10.0
-"""The longest backoff after a failure of the broker or the database."""
+"""The longest backoff after a broker or database failure."""
 CLOSE_S_MAX: Final = 5.0
-"""How long a stopping consumer waits for its broker. What it could not acknowledge is delivered again."""
+"""How long a stopping consumer waits for its broker. Unacknowledged records are redelivered."""
 LINGER_S: Final = 0.03
 LINGER_DELIVERIES_MIN: Final = 4
 """With this many deliveries in flight, the next poll waits up to LINGER_S for them, to record their results
 in one commit. A poll costs as much as a delivery, and competes with the participant for the same database."""
 
 FORGET_PAGE_ROWS: Final = 500
-"""Rows to read and delete per transaction, so that nobody waits long for its locks."""
+"""Rows to read and delete per transaction, so that locks are held only briefly."""
 ROUND_PAUSE_S_MAX: Final = 3600.0
-"""The longest pause between two passes. Below it, the pause is a tenth of the retention."""
+"""The maximum pause between passes. The pause is otherwise a tenth of the retention."""
 FORGET_RETRY_S: Final = 10.0
 
 logger = logging.getLogger("quorumlog.outbox")
@@ -77,49 +77,49 @@ class Consumer(Relay):
 
         Consumer(connect, "kafka://orders", function=pay, name="account").serve()
 
-    It stores the messages in the service's outbox table before it acknowledges them, and skips duplicates.
-    It is also a `Relay` for that table, so it retries failures, and calls `reverse`. Use it like one: with
-    `serve`, `with`, `async with` or `run`. Any number of processes may run the same consumer, with the same
-    name and source, and only they deliver its messages.
+    The consumer stores messages in the service's outbox table before acknowledging them, and skips
+    duplicates. It is also a `Relay` for that table, so it retries failures and calls `reverse`. Run it like a
+    relay, using `serve`, `with`, `async with` or `run`. Any number of processes may run the same consumer,
+    with the same name and source, and only those processes deliver its messages.
 
-    The messages of a partition or a queue run one at a time, in their order. One that fails holds up only the
-    later ones of its key, or of its partition if it has no key.
+    The messages of a partition or queue run one at a time, in order. A failing message blocks only later
+    messages with the same key, or in the same partition if it has no key.
 
     Args:
-        connect: The service's database, as for `Relay`, at best a pool. It needs the tables of
-            `outbox.create_table` and `quorumlog.create_table`.
+        connect: The service's database, as for `Relay`, ideally a pool. Call `outbox.create_table` and
+            `quorumlog.create_table` on it first.
         source: `kafka://TOPIC` or `rabbitmq://QUEUE`.
-        url: The HTTP URL of a participant that processes the messages, in place of `function`. A function may
-            also stand in this position.
+        url: The HTTP URL of a participant that processes the messages, instead of `function`. A function is
+            also accepted in this position.
         name: A permanent name for this use of the messages: up to 63 ASCII letters, digits and `._:/-`. Each
-            name processes a message once. It is also the default of Kafka's `group.id`.
-        function: What processes a message. It is called as `function(handle, payload)` in a transaction. If
-            it requires a third argument, that is a `ReceivedMessage`. It raises `Refused` to refuse, and must
-            neither commit nor roll back. Define it with `async def` if the database is asynchronous.
-        reverse: The URL of the producer's compensation. It gets the payload after a refusal, or after
+            name processes a message once. It is also the default for Kafka's `group.id`.
+        function: The message handler, called as `function(handle, payload)` in a transaction. If it requires
+            a third argument, it receives a `ReceivedMessage`. It may raise `Refused`, and must neither commit
+            nor roll back. Define it with `async def` if the database is asynchronous.
+        reverse: The URL of the producer's compensation. It receives the payload after a refusal, or after
             `failures_max` failures if the message was not processed. By default there is none, and a message
             is retried forever.
-        check_back: The URL of the participant's check-back, which says whether it processed a message.
+        check_back: The URL of the participant's check-back, which reports whether it processed a message.
             Required with a participant and `reverse`, and not allowed otherwise.
         failures_max: Failed attempts before a message is given up, if there is a `reverse`. Defaults to 10,
             which take about ten minutes.
-        id_header: The header that has the id of a message, such as Debezium's "id". Defaults to the header
-            `message-id` in Kafka, and to the property `message_id` in RabbitMQ.
-        tombstones: Whether a record without a value is delivered, with the payload None, or skipped. By
-            default a participant gets it, and a function does not.
-        concurrency: How many messages a process may run at once. Defaults to 1. With more, only those of one
-            key stay in order, so lock a row that several keys change. Each call of a function needs a
-            connection. A participant gets at most 8 calls at once, and a function on SQLite one.
+        id_header: The header that holds the message id, such as Debezium's "id". Defaults to Kafka's
+            `message-id` header, or RabbitMQ's `message_id` property.
+        tombstones: Whether to deliver a record without a value, as the payload None, or skip it. By default
+            it is delivered to a participant but not to a function.
+        concurrency: How many messages a process may run concurrently. Defaults to 1. With more, only messages
+            with the same key stay in order, so lock any row that several keys change. Each function call
+            needs a connection. The effective limit is 8 for a participant, and 1 for a function on SQLite.
         share_transactions: Whether up to 60 messages may share a transaction, which is faster. They then also
             share its locks, its settings and its `now()`. By default each has its own.
         forget_after_s: Seconds after which the ids of this consumer's finished messages are deleted from the
-            barrier's table. A record that the broker delivers again after that takes effect again, so choose
-            more than the topic's retention. By default nothing is deleted.
+            barrier table. A record that is redelivered later takes effect again, so choose a value above the
+            topic's retention. By default nothing is deleted.
         relay_settings: The arguments of `Relay`, such as `kafka` or `rabbitmq` for the broker.
 
     Raises:
-        TypeError: `connect` is not a database, or is a single open connection. Or the function has the wrong
-            parameters, or there is not exactly one of `function` and `url`.
+        TypeError: `connect` is not a database or is a single open connection, the function has the wrong
+            parameters, or both or neither of `function` and `url` are given.
         ValueError: An argument is invalid, or the broker's settings are missing or invalid.
         ImportError: The broker's client, confluent-kafka or aio-pika, is not installed.
     """
@@ -180,16 +180,16 @@ class Consumer(Relay):
             self._reader.identify,
         )
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
-        """One id for each key of which messages were stored since the last poll. A scan finds any others."""
+        """One id per key that received messages since the last poll. A scan finds any others."""
         self._is_in_run = False
         """Whether the messages of a partition are being attempted, as of the last poll."""
         self._store_error: str | None = None
-        """Why the database has failed to store the last records, if it has."""
+        """The error from storing the last records, or None."""
         self._last_warning = ""
         self._cleaner = None if forget_after_s is None else BarrierCleaner(name, forget_after_s)
 
     def problem(self) -> str:
-        """Return what keeps it from working now, or "", as `Relay.problem` does."""
+        """Return what currently prevents the consumer from working, or "". See `Relay.problem`."""
         if problem := (self._handler and self._handler.problem()) or super().problem():
             return problem
         if error := self._store_error:
@@ -197,9 +197,9 @@ class Consumer(Relay):
         return f"the broker cannot be read: {printable(error)}" if (error := self._reader.problem) else ""
 
     async def run(self, stopped: asyncio.Event) -> None:
-        """Consume and deliver messages until the event `stopped` is set, and finish the deliveries in flight.
+        """Consume and deliver messages until `stopped` is set, then finish the deliveries in flight.
 
-        Errors of the broker and the database are logged and retried, not raised.
+        Broker and database errors are logged and retried, not raised.
         """
         thread, self._has_stored = DaemonThread("inbox database"), asyncio.Event()
         receiving = asyncio.create_task(self._receive(thread))
@@ -252,13 +252,13 @@ class Consumer(Relay):
             return await super()._deliver(delivery, message)
         messages = [message, *message.successors]
         until, results = time.monotonic() + CLAIMED_S, list[AttemptResult]()
-        while rest := messages[len(results) :]:
-            results += await self._attempt(delivery, rest[0]._replace(successors=tuple(rest[1:])))
+        while remaining := messages[len(results) :]:
+            results += await self._attempt(delivery, remaining[0]._replace(successors=tuple(remaining[1:])))
             last = messages[len(results) - 1]
             if time.monotonic() > until:
                 break
             if self._handler and _is_final_refusal(last, results[-1]):
-                # The barrier has the refusal, so the reversal need not wait until the table has it too.
+                # The barrier has recorded the refusal, so the reversal need not wait for the outbox table.
                 messages[len(results) - 1] = given_up(last, results[-1])
                 results.pop()
             elif results[-1].verdict is not Verdict.SUCCEEDED:
@@ -266,7 +266,7 @@ class Consumer(Relay):
         return messages[0]._replace(successors=tuple(messages[1:])), results
 
     async def _attempt(self, delivery: Delivery, message: Message) -> list[AttemptResult]:
-        """Attempt a received message, and as many of its successors as can go with it."""
+        """Attempt a received message, and as many of its successors as can be sent with it."""
         if message.state == REVERSING:
             return await delivery.deliver(message)
         if self._handler:
@@ -308,11 +308,11 @@ class Consumer(Relay):
                 failures += 1
 
     async def _read_again(self, thread: DaemonThread) -> None:
-        """Release the messages that were unreadable only with other settings."""
+        """Release the messages that were unreadable under earlier settings."""
         numbers = await self._until_stored(self._inbox.find_unreadable, thread)
         for start in range(0, len(numbers), BATCH_RECORDS_MAX):
-            some = numbers[start : start + BATCH_RECORDS_MAX]
-            if ids := await self._until_stored(partial(self._inbox.read_again, some), thread):
+            page = numbers[start : start + BATCH_RECORDS_MAX]
+            if ids := await self._until_stored(partial(self._inbox.read_again, page), thread):
                 logger.info("the consumer %s can now read %d stored messages", self._inbox.name, len(ids))
                 self._new_ids += ids
                 self._has_stored.set()
@@ -360,7 +360,7 @@ def _is_final_refusal(message: Message, result: AttemptResult) -> bool:
 
 
 class BarrierCleaner:
-    """Walks through the barrier's table again and again, in small steps."""
+    """Repeatedly sweeps the barrier table in small steps."""
 
     def __init__(self, consumer: str, after_s: float) -> None:
         if not after_s >= 1:
@@ -371,7 +371,7 @@ class BarrierCleaner:
         self._log = ThrottledLog()
 
     async def run(self, connect: Source, thread: DaemonThread) -> None:
-        """Run until cancelled. It works a fifth of the time while it finds rows, and else a twentieth."""
+        """Run until cancelled, with a duty cycle of 20% while there are rows to delete and 5% otherwise."""
         while True:
             began_at = time.monotonic()
             try:
@@ -405,7 +405,7 @@ class BarrierCleaner:
         return has_deleted
 
     def _message_id(self, call: Call) -> str | None:
-        """Return the id in the outbox table of the message that a row belongs to; None if it is not ours."""
+        """Return the outbox id of the message that a barrier row belongs to, or None if it is not ours."""
         branch = call.branch_id, call.op
         if consumer_of(call.gid) == self._consumer and branch in (PLAIN_BRANCH, REVERSIBLE_BRANCH):
             return call.gid
@@ -415,7 +415,7 @@ class BarrierCleaner:
 
 
 async def _unfinished(database: Database, message_ids: set[str]) -> set[str]:
-    """Return those of the messages that may still be attempted."""
+    """Return the ids of the messages that may still be attempted."""
     query = f"SELECT id, is_open, state FROM quorumlog_outbox WHERE id IN ({markers(message_ids)})"  # noqa: S608
     rows = await database.select(query, *message_ids)
     return {message_id for message_id, is_open, state in rows if is_open or state == "dropped"}

@@ -41,7 +41,7 @@ logger = logging.getLogger("quorumlog.outbox")
 
 
 class Delivery:
-    """The transports of one relay, each created on first use. Close it at the end."""
+    """The transports of one relay, each created on first use. Close it after use."""
 
     def __init__(self, timeout_s: float, brokers: Brokers, credentials: Credentials) -> None:
         self._timeout_s = timeout_s
@@ -49,7 +49,7 @@ class Delivery:
         self._credentials = credentials
         self._transports: dict[str, Transport] = {}
         self.calls_workflows = asyncio.Event()
-        """Set once it has the transport for `workflow://`."""
+        """Set once the `workflow://` transport has been created."""
 
     def workflow_requests(self) -> WorkflowRequests:
         transport = self._transport("workflow")
@@ -69,7 +69,7 @@ class Delivery:
         await asyncio.gather(*closing, return_exceptions=True)
 
     async def deliver(self, message: Message) -> list[AttemptResult]:
-        """Attempt a message and its successors, and return the results up to the first that is no success.
+        """Attempt a message and its successors, and return the results up to the first non-success.
 
         An exception fails only this message.
         """
@@ -84,7 +84,7 @@ class Delivery:
 
 
 async def _isolated(step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:
-    """Run `step` in its own task, since a broker's client may ignore a cancellation, or raise one itself."""
+    """Run `step` in its own task, since a broker's client may ignore a cancellation or raise one itself."""
     task = asyncio.create_task(step)
     try:
         await asyncio.wait([task], timeout=timeout_s)
@@ -101,7 +101,7 @@ class Credentials(PrefixHeaders):
     """A relay's headers, and its signing keys."""
 
     def __init__(self, headers: Headers | None, signing_secret: Secrets = None) -> None:
-        """Read the credentials, by default from the environment. Raises ValueError, which quotes none."""
+        """Read the credentials, by default from the environment. Raises ValueError without quoting them."""
         self.signing_keys = configured_keys(signing_secret)
         super().__init__(_from_environment() if headers is None else headers)
 
@@ -144,8 +144,8 @@ class Calls(Transport):
             headers=merged(merged(_JSON, headers), signature),
             body=body,
         )
-        found = reply.verdict
-        result = _VERDICTS.get(found, Verdict.FAILED)  # after an unclear answer, only a check-back decides
+        verdict = reply.verdict
+        result = _VERDICTS.get(verdict, Verdict.FAILED)  # after an unclear answer, only a check-back decides
         if result is Verdict.SUCCEEDED and message.state == REVERSING:
             reason = describe(message.metadata)
             logger.info("message %s was reversed: %s", message.id, reason)
@@ -153,10 +153,10 @@ class Calls(Transport):
         if result is Verdict.SUCCEEDED:
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
-        answer = UNCLEAR_ADVICE if found == UNCLEAR else message_of(reply)
+        answer = UNCLEAR_ADVICE if verdict == UNCLEAR else message_of(reply)
         is_outage = not reply.was_sent
         if reply.status == 503 and answer.startswith(DATABASE_FAILURE):
-            # During the work, only a second attempt tells an outage from an error of this message.
+            # For a failure during the work, only a second attempt distinguishes an outage from a bad message.
             result, is_outage = Verdict.DEFERRED, message.is_new or answer.startswith(DATABASE_OUTAGE)
         text = redact(answer, secrets_of(self._credentials.headers_for(url), [url]))
         reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING

@@ -1,15 +1,15 @@
 """The queue in which due messages wait for a delivery slot, so that no destination can starve another.
 
 Messages are grouped in a tree: by host or broker, then by endpoint, then by URL. An endpoint is a URL without
-its query and its ids, such as `/orders/*/ship`. Retries count as an endpoint of their own, so that failing
-messages do not hold up new ones. Each level is served round robin.
+its query and ids, such as `/orders/*/ship`. Retries count as a separate endpoint, so that failing messages do
+not delay new ones. Each level is served round robin.
 
 A branch may grow only while it holds less than its parent has left (a dynamic threshold, as in the shared
-buffers of network switches). So one that hangs takes at most half of what it finds, and leaves the rest to
-its siblings. This rule limits both the deliveries in flight and the messages that wait in memory.
+buffers of network switches). A hung branch thus takes at most half of the available capacity, leaving the
+rest to its siblings. This rule limits both the deliveries in flight and the messages waiting in memory.
 
-A call takes a whole slot. A record for Kafka, or a message for a consumer's function, takes only a share of
-one, which depends on its size, and on how long the function takes.
+A call takes a whole slot. A Kafka record, or a message for a consumer's function, takes only a share of one,
+depending on its size and on how long the function takes.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from typing import Final, NamedTuple, TypeAlias
 from ..destinations import BROKERS, PAYLOAD_BYTES_MAX
 
 DELIVERIES_MAX: Final = (256, 64, 32, 8)
-"""Concurrent deliveries of one relay: in all, and per host, endpoint and URL. Each may hold a file
+"""Concurrent deliveries of one relay: in total, and per host, endpoint and URL. Each may hold a file
 descriptor, and a process often has only 1,024."""
 SLOT: Final = 64
-"""The shares of a slot. Each stands for SHARE_BYTES of payload, so a slot holds the largest message."""
+"""Shares per slot. Each covers SHARE_BYTES of payload, so a slot fits the largest message."""
 SHARE_BYTES: Final = PAYLOAD_BYTES_MAX // SLOT
 URL_SHARES: Final = DELIVERIES_MAX[-1] * SLOT
-"""All shares that one URL may hold."""
+"""The maximum shares that one URL may hold."""
 WAITING_PER_DELIVERY: Final = 128
-"""How many times as many messages may wait in memory. The others wait in the table."""
+"""The number of messages that may wait in memory per delivery. The rest wait in the table."""
 ENDPOINTS_MAX: Final = 16
-"""With more endpoints than this on a host, the last segment of a path probably is an id, too."""
+"""With more endpoints than this on a host, the last segment of a path is probably also an id."""
 
 _ID: Final = re.compile(r"[^/]*\d[^/]*")
 
@@ -42,7 +42,7 @@ Route: TypeAlias = tuple[str, ...]
 
 
 class Candidate(NamedTuple):
-    """A message that was due, and the oldest of its key, when the relay read it."""
+    """A message that was due and the oldest of its key when the relay read it."""
 
     number: int
     due_unix_ms: int
@@ -69,22 +69,22 @@ class _Branch:
 
 
 class FairQueue:
-    """Candidates, from `put` until `release`. Between `take` and `release`, each holds its cost."""
+    """A fair queue of candidates, tracked from `put` to `release`. Each holds its cost once taken."""
 
     def __init__(self, least_cost: Callable[[str], int] = lambda url: 1) -> None:
-        """Create a queue. `least_cost` may raise the cost of a candidate when it is taken, by its URL."""
+        """Create a queue. `least_cost` gives a URL's minimum cost, applied when a candidate is taken."""
         self._least_cost = least_cost
         self._root = _Branch()
         self._routes: dict[int, Route] = {}
         self._held: dict[int, int] = {}
         self.starved: set[Route] = set()
-        """Branches that turned candidates away, and have run empty since. The table has more for them."""
+        """Branches that rejected candidates and have since drained. The table has more for them."""
 
     def __contains__(self, number: int) -> bool:
         return number in self._routes
 
     def put(self, candidate: Candidate) -> None:
-        """Add a candidate, unless it is there already or its destination has no room."""
+        """Add a candidate, unless it is already queued or its destination is full."""
         if candidate.number in self._routes:
             return
         route = self._route(candidate)
@@ -117,20 +117,20 @@ class FairQueue:
         return taken
 
     def capacity(self, number: int) -> int:
-        """Return how many more shares the destination of a candidate that was taken may hold."""
+        """Return how many more shares a taken candidate's destination may hold."""
         levels = enumerate(pairwise(self._branches(number)), 1)
         return min(
             _capacity(depth, branch.running, parent.running, SLOT) for depth, (parent, branch) in levels
         )
 
     def charge(self, number: int, cost: int) -> None:
-        """Let a candidate that was taken hold more shares, for its successors."""
+        """Charge a taken candidate additional shares for its successors."""
         self._held[number] += cost
         for branch in self._branches(number):
             branch.running += cost
 
     def release(self, number: int) -> None:
-        """Free what a candidate that was taken holds."""
+        """Release the shares held by a taken candidate."""
         branch, held = self._root, self._held.pop(number)
         branch.running -= held
         for name in self._routes.pop(number):
@@ -145,19 +145,17 @@ class FairQueue:
 
     def _take(self, branch: _Branch, route: Route) -> Candidate | None:
         if branch.candidates:
-            next_one = branch.candidates.popleft()
-            found: Candidate | None = next_one._replace(
-                cost=max(next_one.cost, self._least_cost(next_one.url))
-            )
+            head = branch.candidates.popleft()
+            taken: Candidate | None = head._replace(cost=max(head.cost, self._least_cost(head.url)))
         else:
-            found = self._take_from_child(branch, route)
-        if found is not None:
+            taken = self._take_from_child(branch, route)
+        if taken is not None:
             branch.waiting -= 1
-            branch.running += found.cost
+            branch.running += taken.cost
             if branch.has_overflowed and not branch.waiting:
                 branch.has_overflowed = False
                 self.starved.add(route)
-        return found
+        return taken
 
     def _take_from_child(self, parent: _Branch, route: Route) -> Candidate | None:
         depth = len(route) + 1
@@ -165,9 +163,9 @@ class FairQueue:
             return None
         for name, branch in parent.children.items():
             may_run = branch.waiting and _capacity(depth, branch.running, parent.running, SLOT) > 0
-            if may_run and (found := self._take(branch, (*route, name))):
+            if may_run and (taken := self._take(branch, (*route, name))):
                 parent.children.move_to_end(name)
-                return found
+                return taken
         return None
 
     def _route(self, candidate: Candidate) -> Route:
@@ -177,8 +175,8 @@ class FairQueue:
         if scheme not in BROKERS:
             host, _, path = path.partition("?")[0].partition("/")
         endpoint = ("retry /" if candidate.is_retry else "first /") + _ID.sub("*", path)
-        known = self._root.children[host].children if host in self._root.children else {}
-        if len(known) >= ENDPOINTS_MAX and endpoint not in known:
+        endpoints = self._root.children[host].children if host in self._root.children else {}
+        if len(endpoints) >= ENDPOINTS_MAX and endpoint not in endpoints:
             endpoint = endpoint.rstrip("/").rpartition("/")[0] + "/*"
         return host, endpoint, candidate.url
 

@@ -39,7 +39,7 @@ async def check_table(database: Database) -> None:
 
 
 async def claim(database: Database, candidates: Sequence[Candidate], lease_s: float) -> list[Message]:
-    """Lease the candidates that nobody else has claimed, and return their messages."""
+    """Lease the candidates that are still unclaimed, and return their messages."""
     if not candidates:
         return []
     lease, until = secrets.token_hex(8), now_ms() + int(lease_s * 1000)
@@ -57,7 +57,7 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
 
 
 async def note_may_arrive(database: Database, messages: Iterable[Message]) -> None:
-    """Record that messages are about to be attempted, so that after a crash none is reversed unasked."""
+    """Mark messages as possibly delivered, so that after a crash none is reversed without a check-back."""
     if reversible := [each.number for each in messages if not each.may_have_arrived and each.is_reversible]:
         await _update(database, reversible, {"may_have_arrived": 1})
 
@@ -70,10 +70,10 @@ async def with_successors(
     columns = MESSAGE_COLUMNS.replace("payload", f"CASE WHEN {is_new} THEN payload END AS payload")
     queries, values = [], []
     for index, first in enumerate(firsts):
-        hint, condition, own = after_in_key(database, first.message_key, first.number)
+        hint, condition, parameters = after_in_key(database, first.message_key, first.number)
         query = f"SELECT {columns} FROM quorumlog_outbox {hint} WHERE is_open = 1 AND {condition}"  # noqa: S608
         queries.append(f"SELECT * FROM ({query} LIMIT {int(count)}) AS key_{index}")  # noqa: S608
-        values += own
+        values += parameters
     later: dict[str, list[Message]] = {first.message_key: [] for first in firsts}
     for row in sorted(await database.select(" UNION ALL ".join(queries), *values)):
         message = Message(*row)
@@ -109,10 +109,10 @@ def next_state(message: Message, result: AttemptResult) -> str:
 
 
 def given_up(message: Message, result: AttemptResult) -> Message:
-    """Return a waiting message in the state to which this result leads, with the reason in its metadata."""
+    """Return a waiting message moved to its next state, with the reason in its metadata."""
     cause, text = (REFUSED, result.refusal) if result.verdict is Verdict.REFUSED else (FAILED, result.reason)
-    why = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
-    check_back = why.added_to(message.check_back)  # the next attempts overwrite `failures` and `reason`
+    metadata = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
+    check_back = metadata.added_to(message.check_back)  # the next attempts overwrite `failures` and `reason`
     return message._replace(state=next_state(message, result), failures=0, check_back=check_back)
 
 
@@ -121,10 +121,10 @@ async def record_results(
 ) -> None:
     """Write the results of attempts and schedule the next ones, except where the lease has been lost."""
     now = now_ms()
-    alike: dict[tuple[_Record, str], list[int]] = {}  # the successes of a claim take one statement
+    groups: dict[tuple[_Record, str], list[int]] = {}  # one statement covers a claim's successes
     for message, result in results:
-        alike.setdefault((_record(message, result, now, keep_s), message.lease), []).append(message.number)
-    for (record, lease), numbers in alike.items():
+        groups.setdefault((_record(message, result, now, keep_s), message.lease), []).append(message.number)
+    for (record, lease), numbers in groups.items():
         columns = {name: value for name, value in record._asdict().items() if value is not None}
         # A successor has no lease of its own.
         await _update(database, numbers, columns, "AND lease = ? AND is_open <> 0", lease)
@@ -171,17 +171,17 @@ async def remove_expired(database: Database) -> int:
     )
     numbers = [number for (number,) in rows]
     step = 1 if database.is_mysql else REMOVE_ROWS  # MySQL might scan the table for a list, and lock it all
-    for some in (listed(numbers[start : start + step]) for start in range(0, len(numbers), step)):
-        await database.execute(f"DELETE FROM quorumlog_outbox WHERE number IN ({some})")  # noqa: S608
+    for chunk in (listed(numbers[start : start + step]) for start in range(0, len(numbers), step)):
+        await database.execute(f"DELETE FROM quorumlog_outbox WHERE number IN ({chunk})")  # noqa: S608
     return len(rows)
 
 
 async def _update_candidates(
     database: Database, candidates: Sequence[Candidate], **columns: str | int
 ) -> None:
-    """Update the rows of those candidates that nobody has claimed or dropped since they were read."""
+    """Update the rows of candidates that have not been claimed or dropped since they were read."""
     due = " ".join(f"WHEN {int(each.number)} THEN {int(each.due_unix_ms)}" for each in candidates)
-    # With `is_open = 1`, a query planner could choose another index than the primary key.
+    # With `is_open = 1`, a query planner could choose an index other than the primary key.
     is_unchanged = f"AND is_open <> 0 AND due_unix_ms = CASE number {due} END"
     await _update(database, [each.number for each in candidates], columns, is_unchanged)
 
@@ -194,7 +194,7 @@ async def _update(
     *values: str,
 ) -> None:
     """Set columns of the rows with these numbers that meet the condition."""
-    # MySQL locks every row that it scans, so it would wait for the uncommitted messages of the service.
+    # MySQL locks every row that it scans, so it would wait for the service's uncommitted messages.
     hint = "FORCE INDEX (PRIMARY)" if database.is_mysql else ""
     await database.execute(
         f"UPDATE quorumlog_outbox {hint} SET {', '.join(f'{name} = ?' for name in columns)}"  # noqa: S608

@@ -1,9 +1,9 @@
 """The relay, which polls the outbox table and delivers its messages.
 
-A `Resender` reopens the starts and messages for workflows that a restore of the cluster may have lost. A row
-is reopened if it was added before the cluster was resumed, and delivered after the time of the backup. Both
-limits have a margin, since the coordinator ignores what it has already. The row keeps its number, and so its
-place among those of its workflow. Its URL gets the restore's id, so that no relay reopens it twice.
+A `Resender` reopens the workflow starts and messages that a cluster restore may have lost. A row is reopened
+if it was added before the cluster resumed and delivered after the backup was taken. Both bounds have a
+margin, which is safe because the coordinator ignores duplicates. The row keeps its number, and thus its
+position among its workflow's rows. The restore id is added to its URL so that no relay reopens it twice.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ _AFTER_FAILURE: Final = {
     "dropped": "is dropped, as it has no value and cannot be reversed. To skip such records, pass"
     " tombstones=False",
 }
-"""What the log says about a message, by its next state."""
+"""The log text for a failed message, by its next state."""
 
 Attempted: TypeAlias = tuple[Message, list[AttemptResult]]
-"""A message and its successors, in the states of their last attempts, and the results of these."""
+"""A message with its successors, in the states they were last attempted in, and the attempts' results."""
 
 POLL_S: Final = 5.0
-"""How often it asks for the last restore. A relay that delivers to workflows learns of one at once."""
+"""How often to poll for the last restore. A relay that delivers to workflows detects one immediately."""
 MARGIN_S: Final = 600
 PAGE_ROWS: Final = 1_000
 RECENT_S: Final = 8 * 86_400
@@ -68,9 +68,9 @@ class Relay:
     """Delivers the messages of an outbox in the background, at least once and in order for each key.
 
     Use `async with Relay(connect):` on an event loop, or `with Relay(connect):` elsewhere, which starts a
-    thread. Leaving the block waits for the deliveries in flight, for at most a few seconds more than
-    `timeout_s`. A program that has nothing else to do calls `serve`. Any number of relays may share a table,
-    inside the service or in processes of their own.
+    thread. Exiting the block waits for the deliveries in flight, for at most a few seconds more than
+    `timeout_s`. A dedicated program calls `serve` instead. Any number of relays may share a table, inside the
+    service or in separate processes.
 
     A failed delivery is retried with exponential backoff, from one or two seconds up to five minutes.
     """
@@ -95,21 +95,21 @@ class Relay:
         """Configure a relay. It starts when its block is entered, or with `run`.
 
         Args:
-            connect: The service's database: a function that opens a connection, such as `lambda:
-                sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a pool of psycopg or asyncpg; or
-                `django.db.connection`.
+            connect: The service's database: a function that opens a connection, such as
+                `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg
+                pool; or `django.db.connection`.
             coordinator: For workflows and `topic://` URLs: the base URLs of the coordinator's nodes,
                 separated by commas. Defaults to the environment variable QUORUMLOG_COORDINATOR, or else to a
                 local cluster.
-            token: The coordinator's bearer token. Defaults to QUORUMLOG_COORDINATOR_TOKEN, if that is set.
+            token: The coordinator's bearer token. Defaults to QUORUMLOG_COORDINATOR_TOKEN, if it is set.
             cacert, cert, key: For a coordinator with https: the CA, the client certificate and its key, as
                 for `Coordinator`.
             kafka: For `kafka://` URLs: "HOST:PORT,...", or librdkafka's settings. Defaults to
                 QUORUMLOG_KAFKA.
             rabbitmq: For `rabbitmq://` URLs: an `amqp://` URL. Defaults to QUORUMLOG_RABBITMQ.
             headers: HTTP headers by URL prefix, such as `{"https://stock.example": {"Authorization": ...}}`.
-                Deliveries, check-backs and compensations get those of the longest prefix that matches. They
-                are never stored or logged. Defaults to the same as JSON in QUORUMLOG_OUTBOX_HEADERS.
+                Deliveries, check-backs and compensations use the longest matching prefix. The headers are
+                never stored or logged. Defaults to the JSON in QUORUMLOG_OUTBOX_HEADERS.
             signing_secret: One or more secrets that sign all HTTP calls. Defaults to the environment variable
                 QUORUMLOG_SIGNING_SECRET, if it is set.
             timeout_s: The timeout of one attempt in seconds. Defaults to 10.
@@ -127,7 +127,7 @@ class Relay:
         self._connect = connect
         self._brokers = Brokers(coordinator, kafka, rabbitmq, TlsFiles(cacert, cert, key), token)
         if cacert or cert or key:
-            ClientTls(self._brokers.coordinator_tls)  # fail now, and not at the first message to a topic
+            ClientTls(self._brokers.coordinator_tls)  # fail now rather than on the first topic message
         self._credentials = Credentials(headers, signing_secret)
         self._timeout_s = timeout_s
         self._poll_s = poll_s
@@ -135,17 +135,17 @@ class Relay:
         self._receiver = Receiver()
         self._log = ThrottledLog()
         self._last_error: str | None = None
-        """Why the last poll has failed, if it has."""
+        """The error from the last poll, or None."""
         self._polled_at: float | None = None
-        """When the last poll ended; None unless it is running."""
+        """When the last poll finished, or None if the relay is not running."""
         self._last_attempts = dict.fromkeys(("kafka", "rabbitmq"), (0.0, SUCCESS))
-        """When the last attempt for each kind of broker ended, and how."""
+        """The time and result of the last attempt, for each kind of broker."""
 
     def problem(self) -> str:
-        """Return what keeps it from working now, in one line, or "" if nothing does. Use it for a probe.
+        """Return a one-line description of what prevents the relay from working, or "". Use it for probes.
 
-        That is its database, its broker or, for a consumer, that no thread is free for the function. Messages
-        that keep failing are listed by `status` instead. Any thread may call this, and it never blocks.
+        The cause may be the database, the broker or, for a consumer, having no free thread. Messages that
+        keep failing are listed by `status` instead. This method is thread-safe and never blocks.
         """
         now, polled_at = time.monotonic(), self._polled_at
         if polled_at is None:
@@ -187,7 +187,7 @@ class Relay:
         asyncio.run(until_signal(self.run))
 
     async def run(self, stopped: asyncio.Event) -> None:
-        """Deliver messages until the event `stopped` is set, and then finish the deliveries in flight.
+        """Deliver messages until `stopped` is set, and then finish the deliveries in flight.
 
         Database errors are logged and retried, not raised.
         """
@@ -243,7 +243,7 @@ class Relay:
             for task in running:
                 task.cancel()
 
-    # A consumer overrides these five.
+    # A consumer overrides the next five methods.
 
     async def _resend_after_restores(self, delivery: Delivery, thread: DaemonThread) -> None:
         use = partial(use_database, self._connect, thread=thread)
@@ -255,7 +255,7 @@ class Relay:
         return await use_database(self._connect, partial(poller.poll, claims=claims), thread)
 
     def _with_settings(self, message: Message) -> Message:
-        """Return a claimed message with the URLs to which it goes now."""
+        """Return a claimed message with its current destination URLs."""
         return message
 
     async def _deliver(self, delivery: Delivery, message: Message) -> Attempted:
@@ -268,7 +268,7 @@ class Relay:
         await asyncio.wait([stopping, *running], timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
 
     def _log_failure(self, message: Message, result: AttemptResult) -> None:
-        """Warn of a failed attempt. An answer that leads to a reversal is no failure."""
+        """Log a failed attempt. A refusal that starts a reversal is not a failure."""
         state = next_state(message, result)
         begins_reversal = state == REVERSING and message.state != REVERSING
         is_answer = result.verdict is Verdict.REFUSED and begins_reversal
@@ -278,13 +278,13 @@ class Relay:
         if result.error:
             origin = type(result.error), result.place
         elif result.verdict is Verdict.DEFERRED:
-            origin = origin, result.reason[:20]  # enough to tell a consumer's few reasons apart
+            origin = origin, result.reason[:20]  # enough to distinguish a consumer's few reasons
         subject, text = (
             (origin, message.state, state, result.verdict),
             f"message %s {_AFTER_FAILURE[state]}: %s",
         )
         is_bug = result.error is not None and not result.is_outage
-        level = logging.ERROR if is_bug else logging.WARNING  # error trackers report only the former
+        level = logging.ERROR if is_bug else logging.WARNING  # error trackers report only errors
         self._log.warn(subject, text, message.id, result.reason, level=level, error=result.error)
 
     def _note_broker(self, message: Message, result: AttemptResult) -> None:
@@ -301,7 +301,7 @@ class Relay:
 async def until_signal(run: Callable[[asyncio.Event], Awaitable[None]]) -> None:
     """Await `run` with an event that SIGINT and SIGTERM set."""
     stopped = asyncio.Event()
-    with suppress(RuntimeError):  # on Windows, where an interrupt ends the process at once
+    with suppress(RuntimeError):  # on Windows, an interrupt ends the process immediately
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     await run(stopped)
@@ -317,13 +317,13 @@ class Resender:
         self._log = ThrottledLog()
 
     async def run(self, *, has_coordinator: bool) -> None:
-        """Watch until cancelled. Unless it was given one, it calls no coordinator without a row for it."""
+        """Watch until cancelled. If no coordinator is configured, first wait for a workflow row."""
         while not has_coordinator:
             try:
                 if not await self._use(_has_recent_request):
                     await self._delivery.calls_workflows.wait()
                 has_coordinator = True
-            except Exception:  # the relay reports a database that fails
+            except Exception:  # the relay itself reports database failures
                 await asyncio.sleep(POLL_S)
         while True:
             try:
@@ -337,7 +337,7 @@ class Resender:
     async def _check(self, requests: WorkflowRequests) -> None:
         try:
             restore = await requests.last_restore()
-        except TransactionError:  # it is down, paused, or of the previous release
+        except TransactionError:  # the coordinator is down, paused, or on the previous release
             return
         if restore.id and restore.id != requests.known_restore:
             reopened = 0
@@ -349,8 +349,8 @@ class Resender:
         requests.known_restore = restore.id
 
     async def _reopen_page(self, restore: Restore, after: int, database: Database) -> tuple[int, int | None]:
-        """Reopen the lost rows of the page after a number. Return their count, and the page's last number if
-        another page follows."""
+        """Reopen the lost rows in the page after row `after`. Return their count, and the page's last row
+        number if another page follows."""
         since_ms = int((restore.lost_since_s - MARGIN_S) * 1000)
         until_ms = int((restore.resumed_s + MARGIN_S) * 1000)
 
@@ -384,13 +384,13 @@ class Resender:
                 reopened,
             )
         kept_since_s = (time.time() if reopened else restore.resumed_s) - self._keep_s
-        is_news = reopened or (restore.lost_since_s and restore.resumed_s > time.time() - RECENT_S)
-        if is_news and restore.lost_since_s < kept_since_s:
+        should_report = reopened or (restore.lost_since_s and restore.resumed_s > time.time() - RECENT_S)
+        if should_report and restore.lost_since_s < kept_since_s:
             logger.error(
                 "the backup is older than the rows of the outbox: it has no transaction%s, and they go back"
                 " to %s. Earlier starts and messages are not sent again: look for them in your own tables",
-                f" after {_shown(restore.lost_since_s)}" if restore.lost_since_s else "",
-                _shown(kept_since_s),
+                f" after {_format_time(restore.lost_since_s)}" if restore.lost_since_s else "",
+                _format_time(kept_since_s),
             )
 
 
@@ -405,5 +405,5 @@ async def _has_recent_request(database: Database) -> bool:
     return await transact(database, query_rows)
 
 
-def _shown(unix_s: float) -> str:
+def _format_time(unix_s: float) -> str:
     return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d %H:%M:%S} UTC"

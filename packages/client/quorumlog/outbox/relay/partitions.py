@@ -1,18 +1,18 @@
-"""Claims a consumer's messages so that each partition runs one at a time, in order, in whichever process.
+"""Claims a consumer's messages so that each partition runs serially and in order across processes.
 
 A process claims a *run*: the next messages of one partition. As with a key, it leases the first, and the
 others are its successors. It has one run at a time, and serves the partitions round robin.
 
-The processes share a `_Position` for each partition, in a row of the barrier's table. They change it by
-compare-and-swap, together with the claim or with its results. It makes runs exclusive, and spares them the
-search, since no index has the pending rows of a partition. Those after its cursor are read by their numbers.
-Those before it have been skipped. The scanner finds them when they are due, and a run then begins there.
+The processes share a `_Position` for each partition, stored in a row of the barrier table. They update it by
+compare-and-swap, together with the claim or its results. The position makes runs exclusive and avoids a
+search, since no index covers a partition's pending rows. Rows after its cursor are read by number. Rows
+before the cursor were skipped; the scanner finds them when they are due, and a run then starts there.
 
-A run skips a message that is *failing*, which means that it has a reason, and the later ones of its key. A
-failing message without a key ends the run instead. So does any other message that cannot be attempted yet.
+A run skips a *failing* message (one that has a reason) and the later messages of its key. A failing message
+without a key ends the run instead, as does any other message that cannot be attempted yet.
 
-A row without a partition was stored for a consumer that orders only keys. It may be from any partition, so it
-takes its place in all of them, and blocks only its key.
+A row without a partition was stored for a consumer that orders only keys. It could be from any partition, so
+it is ordered within all of them, and blocks only its key.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ from .fairness import SHARE_BYTES, URL_SHARES, Candidate
 from .scanner import INTERRUPTED, PAGE_ROWS
 
 MESSAGES_MAX: Final = URL_SHARES
-"""Up to this, a run has twice as many messages as the last one has attempted. A process begins with one, so a
-few restarts single out a message that ends it."""
+"""The maximum run length. Each run has twice as many messages as the previous run attempted. A process starts
+with one, so a few restarts isolate a message that crashes it."""
 
 BYTES_MAX: Final = URL_SHARES * SHARE_BYTES
 SCANNED_ROWS_MAX: Final = 10_000
-"""How many rows of the table a claim passes in its search for those of a partition."""
+"""The number of table rows that a claim scans in search of a partition's rows."""
 
 
 class _Position(NamedTuple):
-    """How far a partition has come."""
+    """The progress of a partition."""
 
     cursor: int = 0
-    """The number of a row. Up to there, all pending rows of the partition have been skipped."""
+    """The row number up to which all of the partition's pending rows have been skipped."""
     cursor_id: str = ""
-    """The id of that row. Once it is deleted, SQLite may use its number again."""
+    """The id of that row, since SQLite may reuse the number once the row is deleted."""
     current: int = 0
-    """The number of the row that has the turn. While it is pending, every run begins with it."""
+    """The number of the row whose turn it is. While that row is pending, every run starts with it."""
     version: str = ""
 
     def past(self, number: int, message_id: str) -> _Position:
@@ -63,19 +63,19 @@ class _Position(NamedTuple):
 
 
 class Run(NamedTuple):
-    """What a claim in one partition has found."""
+    """The result of a claim in one partition."""
 
     partition: str = ""
     stored: str = ""
-    """Its position, as the table has it now."""
+    """The partition's position as currently stored."""
     first: Message | None = None
     """The message that was claimed, with its successors."""
     has_more: bool = False
-    """Without a message: whether another claim may find one at once."""
+    """If no message was claimed: whether an immediate second claim may find one."""
 
 
 class Partitions:
-    """The partitions of one consumer and source, as one process knows them. It takes one call at a time."""
+    """One process's view of the partitions of a consumer and source. Calls must not overlap."""
 
     def __init__(self, url: str, lease_s: float) -> None:
         self._url = url
@@ -83,15 +83,15 @@ class Partitions:
         self._due: OrderedDict[str, set[int]] = OrderedDict()
         """Rows that were due and the oldest of their keys, by partition. They are only hints."""
         self._has_retried: set[str] = set()
-        """Where the last run was a failed retry. New messages go next there, or retries could starve them."""
+        """Partitions whose last run was a failed retry. New messages go next, to avoid starvation."""
         self._retry_at = 0.0
-        """Until then it begins no retry: for as long as the last one has taken, if that has failed."""
+        """No retry starts before this time. A failed retry delays the next one by its own duration."""
         self._claimed_at = 0.0
         self._count = 1
         self._run: Run | None = None
         self._results: Sequence[AttemptResult] = ()
         self.chosen: Candidate | None = None
-        """The first message of the last claim, also if that has failed."""
+        """The first message of the last claim, even if the claim failed."""
 
     @property
     def is_in_run(self) -> bool:
@@ -99,7 +99,7 @@ class Partitions:
 
     @property
     def has_run_new(self) -> bool:
-        """Whether a run has just ended that was no retry."""
+        """Whether a run that was not a retry has just finished."""
         return bool(self._results and self._run and self._run.partition not in self._has_retried)
 
     def offer(self, partition: str, number: int) -> None:
@@ -114,7 +114,7 @@ class Partitions:
         return [] if self.is_in_run else list(self._due)
 
     def finish(self, first: Message, results: Sequence[AttemptResult]) -> bool:
-        """Keep the results for `release` if this is the message of the run, and return whether it is."""
+        """If `first` is the run's first message, keep the results for `release` and return True."""
         if self._run is None or self._run.first is None or self._run.first.number != first.number:
             return False
         self._run, self._results, partition = self._run._replace(first=first), results, self._run.partition
@@ -126,7 +126,7 @@ class Partitions:
             self._retry_at = 2 * time.monotonic() - self._claimed_at
         attempted = _messages(first)[: len(results)]
         self._due.setdefault(partition, set()).difference_update(each.number for each in attempted)
-        self._due.move_to_end(partition)  # it stays even without a hint, since it may have grown meanwhile
+        self._due.move_to_end(partition)  # keep it even without a hint, since it may have new rows
         return True
 
     async def release(self, database: Database) -> None:
@@ -142,14 +142,14 @@ class Partitions:
         await _save(database, self._run.partition, self._run.stored, position)
 
     def committed(self, run: Run) -> None:
-        """Note that a poll has committed: with the release of the last run, and with this new one."""
+        """Record that a poll committed, releasing the last run and claiming `run`."""
         if self._results:
             self._run, self._results = None, ()
         if run.first:
             self._run, self._claimed_at = run, time.monotonic()
 
     async def claim(self, database: Database, partition: str, *, is_alone: bool = False) -> Run:
-        """Claim the next run of a partition, if it has one. With `is_alone`, that has a single message."""
+        """Claim the next run of a partition, if it has one. `is_alone` limits it to one message."""
         self.chosen, stored = None, await read_state(database, partition)
         due, may_retry = self._due.get(partition, set()), time.monotonic() >= self._retry_at
         rows = PartitionRows(database, self._url, partition, max(due, default=0))
@@ -175,7 +175,7 @@ class Partitions:
         if chosen and chosen[0].has_reason:
             if not may_retry:
                 return Run(partition, stored)
-            chosen = chosen if current else chosen[:1]  # one that is failing will probably fail again
+            chosen = chosen if current else chosen[:1]  # a failing message will probably fail again
         if chosen:
             return await self._lease(database, Run(partition, stored), position, chosen)
         if position != _parse(stored):
@@ -189,17 +189,17 @@ class Partitions:
     async def _next_skipped(
         self, database: Database, partition: str, position: _Position, may_retry: bool
     ) -> int:
-        """Return the number of the row up to the cursor that has been due for longest; 0 if none is due."""
+        """Return the number of the longest-due row up to the cursor, or 0 if none is due."""
         due = self._due.get(partition, set())
         skipped = {each for each in due if each <= position.cursor}
         if not skipped or partition in self._has_retried:
             return 0
-        found = await database.select(
+        rows = await database.select(
             f"SELECT due_unix_ms + 0, number, reason = '' FROM quorumlog_outbox"  # noqa: S608
             f" WHERE number IN ({listed(skipped)}) AND is_open + 0 = 1 AND due_unix_ms + 0 <= {now_ms():d}"
         )
-        due -= skipped - {number for _, number, _ in found}
-        return int(next((number for _, number, is_new in sorted(found) if is_new or may_retry), 0))
+        due -= skipped - {number for _, number, _ in rows}
+        return int(next((number for _, number, is_new in sorted(rows) if is_new or may_retry), 0))
 
     async def _lease(self, database: Database, run: Run, position: _Position, chosen: Sequence[Row]) -> Run:
         stored = await _save(database, run.partition, run.stored, position._replace(current=chosen[0].number))
@@ -218,7 +218,7 @@ class Partitions:
 
 
 async def rewind(database: Database, partition: str) -> None:
-    """Let the next run begin with the oldest pending row, since some that were skipped can run now."""
+    """Make the next run start at the oldest pending row, since some skipped rows can now run."""
     stored = await read_state(database, partition)
     position = _parse(stored)
     if position.cursor and not await _save(database, partition, stored, _Position(current=position.current)):
@@ -234,7 +234,7 @@ async def _validated(database: Database, position: _Position) -> _Position:
 
 
 def _keeps_turn(message: Message, result: AttemptResult) -> bool:
-    """Return whether a message that is not finished goes next all the same, since it is not failing."""
+    """Return whether an unfinished message still goes next because it is not failing."""
     return result.is_outage or leases.next_state(message, result) not in (message.state, *FINAL_STATES)
 
 
@@ -247,7 +247,7 @@ def _parse(stored: str) -> _Position:
 
 
 async def _save(database: Database, partition: str, stored: str, position: _Position) -> str:
-    """Replace the stored position, and return the new one as stored; "" if another process has changed it."""
+    """Swap the stored position. Return the new stored value, or "" if another process changed it first."""
     new = json.dumps(position._replace(version=secrets.token_hex(8)))
     return new if await swap_state(database, partition, stored, new) else ""
 
@@ -267,33 +267,33 @@ class Row(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What to do with some consecutive rows of a partition."""
+    """A plan for consecutive rows of a partition."""
 
     skipped: list[Row]
-    """The rows before the first of the run."""
+    """The rows that precede the run."""
     chosen: list[Row]
     stop: Row | None
-    """The first that can neither be skipped nor run now."""
+    """The first row that can neither be skipped nor run now."""
 
 
 class PartitionRows:
     """The pending rows of one partition, in one transaction."""
 
     def __init__(self, database: Database, url: str, partition: str, last_known: int) -> None:
-        """Create a reader. No search needs to go beyond the row `last_known`, which may be pending."""
+        """Create a reader. Searches need not go beyond row `last_known`, which may be pending."""
         self._database = database
         self._url = url
         self._partition = partition
         self._is_unknown = partition == partition_name(url, None)
-        """Whether it stands for the rows without a partition. They wait for older ones with one."""
+        """Whether this is the pseudo-partition for rows without one. They wait for older partitioned rows."""
         self._last_known = last_known
 
     async def get(self, number: int) -> Row | None:
-        """Return the row with this number; None if it is not pending, and for 0."""
+        """Return the row with this number, or None if it is not pending or `number` is 0."""
         return next(iter(await self._read(number, number, 1)), None) if number else None
 
     async def plan(self, start: int, count: int, *, retried: int) -> Plan:
-        """Choose up to `count` rows from the number `start` on. No failing one but `retried` may run."""
+        """Choose up to `count` rows starting at number `start`. The only failing row allowed is `retried`."""
         for limit in (count, PAGE_ROWS):
             rows = await self._page(start, limit)
             skipped, chosen, stop = _choose(rows, await _failing(self._database, rows), retried)
@@ -304,13 +304,13 @@ class PartitionRows:
         return Plan(skipped, chosen[:count], stop)
 
     async def _page(self, start: int, limit: int) -> list[Row]:
-        """Return the first pending rows of a partition from this number on."""
+        """Return the first pending rows of a partition starting at `start`."""
         end = start + SCANNED_ROWS_MAX
         rows = await self._read(start, end, limit)
         if rows or self._last_known <= end:
             return rows
         condition, values = self._condition()
-        [(first,)] = await self._database.select(  # it reads all pending rows, and none of the finished ones
+        [(first,)] = await self._database.select(  # scans all pending rows, but no finished ones
             f"SELECT MIN(number + 0) FROM quorumlog_outbox WHERE is_open = 1 AND number + 0 >= {start:d}"  # noqa: S608
             f" AND {condition}",
             *values,
@@ -342,7 +342,7 @@ class PartitionRows:
 
 
 def _choose(rows: Sequence[Row], failing: set[int], retried: int) -> Plan:
-    """Plan a run. `failing` has the oldest rows of the failing keys."""
+    """Plan a run. `failing` holds the oldest rows of the failing keys."""
     skipped: list[Row] = []
     chosen: dict[int, Row] = {}
     now, size, first = now_ms(), 0, None
@@ -364,7 +364,7 @@ def _choose(rows: Sequence[Row], failing: set[int], retried: int) -> Plan:
 
 
 async def _failing(database: Database, rows: Sequence[Row]) -> set[int]:
-    """Return the numbers of the oldest rows of these rows' keys, if they have a reason."""
+    """Return the number of the oldest row of each of these rows' keys, where that row has a reason."""
     failing = {row.number for row in rows if row.has_reason}
     if elsewhere := {row.oldest_of_key for row in rows} - {row.number for row in rows}:
         query = f"SELECT number FROM quorumlog_outbox WHERE number IN ({listed(elsewhere)}) AND reason <> ''"  # noqa: S608
@@ -373,7 +373,7 @@ async def _failing(database: Database, rows: Sequence[Row]) -> set[int]:
 
 
 async def successors_in(database: Database, chosen: Sequence[Row]) -> tuple[Message, ...]:
-    """Read the messages of a run after its first. It ends where another partition has a row of its keys."""
+    """Read a run's messages after the first, stopping where another partition has a row for its keys."""
     first, *others = (row.number for row in chosen)
     if not others:
         return ()

@@ -1,13 +1,13 @@
 """One poll of the table: record the results of attempts, find due messages, and claim those that may start.
 
-A candidate in the queue is only a hint. The claim succeeds if the row still has the due time that was read,
-and every claim and result changes that time. So of the relays that hold the same candidate, one gets it.
+A queued candidate is only a hint. The claim succeeds if the row still has the due time that was read, and
+every claim or result changes that time, so only one of the relays holding a candidate gets it.
 
-A message that takes less than a slot may bring its successors along: the next messages of its key. They need
-no lease, since no other relay looks behind a pending message.
+A message that takes less than a slot may be delivered with its successors, the next messages of its key. They
+need no lease, since no other relay looks past a pending message.
 
-A poll is one transaction. If that fails although the database works, the poll is repeated with a transaction
-for each row, so that a row that cannot be read or written affects only itself.
+A poll is one transaction. If it fails although the database is healthy, the poll is repeated with one
+transaction per row, so that an unreadable or unwritable row affects only itself.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .scanner import Receiver, Scanner
 LEASE_MARGIN_S: Final = 20.0
 """How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
 SUCCESSORS_MIN: Final = 3
-"""With capacity for fewer successors of each message, there are enough keys to keep the destination busy."""
+"""Below this many successors per message, there are already enough keys to keep the destination busy."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -55,18 +55,18 @@ class Poller:
         self._results: list[tuple[Message, AttemptResult]] = []
         """The results not yet recorded. Nothing is claimed until they are, so the slots limit them."""
         self._taken: list[Candidate] = []
-        """Candidates that hold a slot, and are not claimed yet."""
+        """Candidates that hold a slot but are not claimed yet."""
         self._new_ids: Sequence[str] = ()
         self._may_claim_more = False
         self._escapes_reasons = False
-        """Whether the database has refused the characters of an error text."""
+        """Whether the database has rejected the characters of an error message."""
         self._remove_at = 0.0
         self._can_remove = True
         self._log = ThrottledLog()
 
     @property
     def is_in_run(self) -> bool:
-        """Whether it has claimed the messages of a partition, and waits for their results."""
+        """Whether the poller has claimed a partition's messages and is waiting for their results."""
         return self._partitions.is_in_run
 
     def pause_s(self) -> float:
@@ -74,7 +74,7 @@ class Poller:
         return 0.0 if self._may_claim_more else self._scanner.pause_s()
 
     def finish(self, message: Message, *results: AttemptResult) -> None:
-        """Free the slot of a message, and keep the results for it and its successors for the next poll."""
+        """Free a message's slot, and keep its and its successors' results for the next poll."""
         if not self._partitions.finish(message, results):
             self._queue.release(message.number)
         self._results += zip((message, *message.successors), results, strict=False)
@@ -82,13 +82,13 @@ class Poller:
     async def poll(self, database: Database, *, claims: bool, new_ids: Sequence[str] = ()) -> list[Message]:
         """Record the results, and return newly claimed messages. Raises if the database does not work.
 
-        `new_ids` are those of messages that were stored since the last poll, if any are known.
+        `new_ids` lists the messages stored since the last poll, if any are known.
         """
         self._new_ids = new_ids
         if claims:
             await self._remove_expired(database)
         try:
-            claimed, run = await _transact(database, partial(self._poll_at_once, claims=claims))
+            claimed, run = await _transact(database, partial(self._poll_atomically, claims=claims))
         except Exception:
             await _transact(database, leases.check_table)
             claimed, run = await self._poll_row_by_row(database, claims=claims)
@@ -106,7 +106,7 @@ class Poller:
         self._partitions.committed(run)
         return [*claimed, run.first] if run.first else claimed
 
-    async def _poll_at_once(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
+    async def _poll_atomically(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
         await self._partitions.release(database)
         await self._record(database, self._results, escapes=self._escapes_reasons)
         if not claims:
@@ -127,7 +127,7 @@ class Poller:
         return Run(has_more=has_more)
 
     async def _add_successors(self, database: Database, claimed: list[Message]) -> list[Message]:
-        """Divide half of the room that each destination has left among its keys."""
+        """Divide half of each destination's remaining capacity among its keys."""
         costs = {each.number: each.cost for each in self._taken}
         groups: dict[tuple[str, int], list[Message]] = {}
         for message in claimed:
@@ -138,8 +138,8 @@ class Poller:
             shares = sum(each * len(group) for (other, each), group in groups.items() if other == url)
             count = self._queue.capacity(firsts[0].number) // 2 // shares
             if count >= SUCCESSORS_MIN:
-                found = await leases.with_successors(database, firsts, count, cost * SHARE_BYTES)
-                extended |= {message.number: message for message in found}
+                messages = await leases.with_successors(database, firsts, count, cost * SHARE_BYTES)
+                extended |= {message.number: message for message in messages}
         return [extended.get(message.number, message) for message in claimed]
 
     async def _poll_row_by_row(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
@@ -175,7 +175,7 @@ class Poller:
     async def _record_alone(self, database: Database, message: Message, result: AttemptResult) -> None:
         record = partial(self._record, results=[(message, result)])
         if not result.reason.isascii() and not self._escapes_reasons:
-            with suppress(Exception):  # perhaps the database's encoding lacks a character
+            with suppress(Exception):  # the database's encoding may not support a character
                 return await _transact(database, partial(record, escapes=False))
         try:
             await _transact(database, partial(record, escapes=True))
@@ -207,12 +207,12 @@ class Poller:
     async def _postpone_failed(self, database: Database, candidate: Candidate, error: Exception) -> None:
         _log_row(candidate.number, "cannot read or claim it", error)
         reason = f"the relay cannot read or claim this row: {type(error).__name__}"
-        with suppress(Exception):  # such as for a locked row. Like any lost claim, it is ignored for a while
+        with suppress(Exception):  # e.g. a locked row. Like any lost claim, it is ignored for a while
             postpone = partial(leases.postpone, candidate=candidate, reason=reason, delay_s=self._lease_s)
             await _transact(database, postpone)
 
     async def _remove_expired(self, database: Database) -> None:
-        """Delete old rows, in a transaction of its own: a failure must not stop deliveries."""
+        """Delete old rows in a separate transaction, so that a failure does not stop deliveries."""
         if time.monotonic() < self._remove_at:
             return
         self._remove_at = time.monotonic() + self._poll_s
@@ -235,7 +235,7 @@ async def _transact(database: Database, body: Callable[[Database], Awaitable[Res
     async def bounded(database: Database) -> Result:
         await database.limit_lock_waits()
         if database.is_postgres:
-            # An outbox is usually empty, and its statistics say so. The planner would then sort a whole
+            # An outbox is usually empty, and its statistics reflect that. The planner would then sort a whole
             # backlog for each page, or scan it for a list of rows, instead of reading an index.
             await database.select(
                 "SELECT set_config('enable_sort', 'off', true),"

@@ -1,21 +1,21 @@
-"""Finds the messages that are due, and the oldest of their keys, with a bounded amount of work per poll.
+"""Finds due messages that are the oldest of their key, with a bounded amount of work per poll.
 
 The table has no index on the URL, so no query can skip the backlog of a destination. Instead the relay reads
 pages of rows into its `FairQueue`, which keeps a share for each destination. It finds a message in three
 ways:
 
-    successor  When a message has finished, or a consumer has stored one, the oldest of its key is looked up.
+    successor  When a message finishes or a consumer stores one, the oldest of its key is looked up.
     sweep      A cursor cycles through all pending rows in key order, so it skips the backlog of a key in one
                step. It misses nothing, whatever the order of commits. Usually one page holds all rows.
-    newest     If it does not, the rows that became due last are read too, once per poll interval.
+    newest     Otherwise the most recently due rows are also read, once per poll interval.
 
-The sweep runs without pauses only at the start, after a burst, and while a destination has run out of
+The sweep runs without pauses only at startup, after a burst, and while a destination has run out of
 candidates. Otherwise it takes a small share of the time, however many rows wait for a dead destination.
 
-A message that a consumer has received is left to the processes that run it on the same source. If its
-lease has expired twice in a row, it may be what ends them. Such suspects go one at a time, and the one that
-was attempted longest ago goes first. So all others get through, and only the culprit stays stuck. If the
-consumer keeps the order of partitions, its messages go to `partitions.py` instead of the queue.
+A received message is left to the processes that run its consumer on the same source. If its lease expires
+twice in a row, it may be crashing them. Such suspects run one at a time, least recently attempted first, so
+the others get through and only the culprit stays stuck. If the consumer preserves partition order, its
+messages go to `partitions.py` instead of the queue.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ from ..throttled_log import ThrottledLog
 from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, Route
 
 PAUSE_S_MIN: Final = 0.04
-"""The pause after a new message. It grows with the time since then, up to the poll interval."""
+"""The pause after a new message. It grows with the time since that message, up to the poll interval."""
 UNATTENDED_MS: Final = 300_000
 """When the messages of another consumer have been due for this long, the relay warns."""
 PAGE_ROWS: Final = 1_000
 PAUSE_FACTOR: Final = 20
 """After each page, the sweep pauses this many times as long as the page took, up to the poll interval."""
 _IGNORED_MAX: Final = 10_000
-"""Most of these rows were claimed by other relays, and need not be remembered."""
+"""A cap on ignored rows. Most were claimed by other relays and need not be remembered."""
 
 INTERRUPTED: Final = (
     "its last attempt left no result: the process has ended, or was cut off from the database"
 )
-"""The reason of a received message whose lease has expired."""
+"""The reason recorded for a received message whose lease expired."""
 
 
 class _Row(NamedTuple):
-    """A pending row. Texts are read in hex, since one that cannot be decoded would fail the whole page."""
+    """A pending row. Text is read as hex, since one undecodable value would fail the whole page."""
 
     number: int
     due_unix_ms: int
@@ -59,13 +59,13 @@ class _Row(NamedTuple):
     id: str
     key: str
     metadata: str
-    """The beginning of the column `check_back`, which has the partition."""
+    """The start of the `check_back` column, which contains the partition."""
     is_retry: bool
     retries_reversal: bool
     interruptions: int
-    """How many of its last attempts have left no result, up to two. It counts only for received messages."""
+    """The number of latest attempts that left no result, up to two. Counted only for received messages."""
     size: int
-    """The size of the payload; 0 if it goes over HTTP."""
+    """The payload size, or 0 for HTTP."""
 
     @property
     def is_suspect(self) -> bool:
@@ -82,10 +82,10 @@ class Receiver(NamedTuple):
     name: str = ""
     source: str = ""
     cost: Callable[[], int] = lambda: SLOT
-    """Returns the shares of a slot that one of its messages takes at least."""
+    """Returns the minimum number of slot shares that one of its messages takes."""
     orders_partitions: bool = False
     is_free: Callable[[], bool] = lambda: True
-    """Returns whether it can attempt a message now. Otherwise it leaves its partitions to other processes."""
+    """Returns whether it can attempt a message now. If not, it leaves its partitions to other processes."""
 
     @property
     def url(self) -> str:
@@ -111,7 +111,7 @@ class Scanner:
         """When a message was last due for its first attempt."""
         self._poll_s = poll_s
         self._cursor: int | None = None
-        """The last row that the sweep has read; None between two rounds."""
+        """The last row that the sweep read, or None between rounds."""
         self._round = 0
         self._urgent: dict[Route | None, int] = {None: 0}
         """For each starved branch, the last round that is expedited for it. None stands for all branches."""
@@ -131,18 +131,18 @@ class Scanner:
         return min(max((now - self._found_at) / 4, PAUSE_S_MIN), self._poll_s)
 
     def expect_more(self) -> None:
-        """Scan more often for a while, since a message was new."""
+        """Scan more often for a while, since a new message arrived."""
         self._found_at = time.monotonic()
 
     def ignore(self, candidate: Candidate, seconds: float) -> None:
-        """Do not queue a row that could not be claimed for this long, unless its due time changes."""
+        """Ignore an unclaimable row for `seconds`, or until its due time changes."""
         self._ignored_until[candidate[:2]] = time.monotonic() + seconds
         self._ignored_until.move_to_end(candidate[:2])
         if len(self._ignored_until) > _IGNORED_MAX:
             self._ignored_until.popitem(last=False)
 
     async def scan(self, database: Database) -> None:
-        """Read the next page of the sweep, and the newest rows, if it is time for them."""
+        """Read the next page of the sweep, and the newest rows, if each is due."""
         began = time.monotonic()
         for route in self._queue.starved - self._urgent.keys():
             self._expedite(route)
@@ -155,15 +155,15 @@ class Scanner:
             self._newest_at = began + self._poll_s
 
     async def find_oldest(self, database: Database, column: str, values: Sequence[int | str]) -> None:
-        """Queue the oldest pending message of the key of each row with one of these numbers, or ids."""
+        """For each row whose `column` is in `values`, queue the oldest pending message of its key."""
         if not values:
             return
-        found = await database.select(
+        rows = await database.select(
             f"SELECT {oldest_of_key(database)} FROM quorumlog_outbox given"  # noqa: S608
             f" WHERE given.{column} IN ({markers(values)})",
             *values,
         )
-        self._offer(await self._read_unless_queued(database, [number for (number,) in found if number]))
+        self._offer(await self._read_unless_queued(database, [number for (number,) in rows if number]))
 
     def _expedite(self, route: Route | None) -> None:
         """Sweep without pauses until every row has been read once more."""
@@ -171,7 +171,7 @@ class Scanner:
 
     async def _sweep(self, database: Database) -> None:
         after = [] if self._cursor is None else [self._cursor]
-        # No row has 2. With `=`, MariaDB would start each page at the first key.
+        # No row has is_open = 2, but with `=`, MariaDB would start each page at the first key.
         condition = "is_open IN (1, 2)" if database.is_mysql else "is_open = 1"
         if after:
             condition += " AND message_key > (SELECT message_key FROM quorumlog_outbox WHERE number = ?)"
@@ -228,11 +228,11 @@ class Scanner:
 
 
 def _candidate(row: _Row, url: str) -> Candidate:
-    """Return the candidate for a row. A retry takes a whole slot: it goes alone, and may be a call."""
+    """Return the candidate for a row. A retry takes a whole slot: it is sent alone, and may be a call."""
     is_interrupted = bool(row.interruptions)
     is_retry = row.is_retry or is_interrupted
     if row.is_suspect:
-        cost = DELIVERIES_MAX[1] * SLOT  # all that its host may hold, so that nothing else begins beside it
+        cost = DELIVERIES_MAX[1] * SLOT  # the host's whole capacity, so that nothing starts alongside it
     elif is_retry or not url.startswith(("kafka://", CONSUMER_SCHEME)):
         cost = SLOT
     else:
